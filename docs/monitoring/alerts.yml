@@ -31,7 +31,7 @@ groups:
         annotations:
           summary: "{{ $labels.server }} is down: start its machine, or `okapifs server remove {{ $labels.server }}` once its data is rebuilt"
       - alert: OkapiFSIsFillingUp
-        expr: sum without (instance, unit, server) (okapifs_server_used_bytes unless on (instance) okapifs:stale) > 0.85 * sum without (instance, unit, server) (okapifs_server_capacity_bytes unless on (instance) okapifs:stale)
+        expr: sum without (instance, unit, server) (okapifs_server_used_bytes unless okapifs_server_fast == 1 unless on (instance) okapifs:stale) > 0.85 * sum without (instance, unit, server) (okapifs_server_capacity_bytes unless okapifs_server_fast == 1 unless on (instance) okapifs:stale)
         for: 10m
         annotations:
           summary: "The servers are 85 % full: remove files, or add a disk (`okapifs server add`)"

@@ -13,9 +13,9 @@ use crate::env;
 use crate::env::clock::{Clock, SystemClock};
 use crate::host::config::address::NodeAddress;
 use crate::host::config::node_dir::{NodeDir, server_name};
-use crate::host::config::{ConfigFile, MonitorFile, find};
+use crate::host::config::{ConfigFile, MonitorFile, ServerFile, find};
 use crate::host::text::print;
-use crate::node::{create, new_server, systemd};
+use crate::node::{create, fast_server, new_server, systemd};
 use crate::tools::admin::tokens;
 use crate::types::{Timestamp, TokenRole, Width, limits};
 
@@ -49,6 +49,10 @@ pub(super) struct Arguments {
     /// later, use `okapifs server add --disk`.
     #[arg(long = "disk", value_name = "DIR", conflicts_with = "servers")]
     disks: Vec<PathBuf>,
+
+    /// Also add a fast server in DIR, which should be on an SSD (see `okapifs server add`).
+    #[arg(long, requires = "disks")]
+    fast: bool,
 
     /// Do not start any processes.
     #[arg(long)]
@@ -102,10 +106,16 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
     let servers = match arguments.disks.len() {
         0 => arguments.servers,
-        disks => u32::try_from(disks).context("too many disks")?,
+        disks => u32::try_from(disks).context("too many disks")? + u32::from(arguments.fast),
     };
     // The disks of one machine fail together, so they share a failure domain.
     create::add_servers(&dir, servers, |_| host.clone(), |number| address.server(number))?;
+    if arguments.fast {
+        let (name, home) = (server_name(servers), dir.of(&server_name(servers)));
+        ServerFile { fast: true, ..ServerFile::load(&home)? }.save(&home)?;
+        fast_server::warn_of_boot_disk(&dir, &name);
+    }
+    fast_server::suggest(&dir);
     let cluster = begun.found(&dir, Some((token.hash(), tokens::node_grant(), expires)))?;
     print::line(format_args!(
         "made cluster {} in {}: monitor, {} server{}, agent",

@@ -9,8 +9,10 @@ use crate::host::config::address::NodeAddress;
 use crate::host::config::node_dir::{NodeDir, make_dir};
 use crate::host::config::{ClientFile, ConfigFile, find};
 use crate::host::text::print;
-use crate::node::join::{add_disks, ask, new_keys, save, say_what_runs, write_node};
-use crate::node::{create, new_server, rejoin, systemd};
+use crate::node::join::{
+    add_disks, add_fast, ask, new_keys, require_fast_level, save, say_what_runs, write_node,
+};
+use crate::node::{create, fast_server, new_server, rejoin, systemd};
 use crate::tools::admin::{block_on, tokens};
 use crate::types::TokenRole;
 use crate::wire::trust::server_name;
@@ -58,6 +60,10 @@ pub(super) struct Arguments {
     #[arg(long = "disk", value_name = "DIR")]
     disks: Vec<PathBuf>,
 
+    /// Also add a fast server in DIR, which should be on an SSD (see `okapifs server add`).
+    #[arg(long, requires = "disks")]
+    fast: bool,
+
     /// Never run a monitor on this machine, even to replace one that is lost elsewhere.
     #[arg(long)]
     no_monitor: bool,
@@ -88,6 +94,9 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         return Ok(());
     }
     // Run all checks before the token is used up.
+    if arguments.fast {
+        block_on(require_fast_level(monitor, &token))?;
+    }
     make_dir(dir.root(), 0o755)?;
     create::refuse_unless_empty(dir.root())?;
     let address = match &arguments.listen {
@@ -119,6 +128,9 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
                 disks.fresh.get(usize::from(disks.returning.is_empty())..).unwrap_or_default();
             let next = u32::try_from(disks.returning.len().max(1) + 1)?;
             let added = add_disks(&dir, more, (&address, next));
+            let listen = address.server(next + u32::try_from(more.len())?);
+            let added = added.and(if arguments.fast { add_fast(&dir, &listen) } else { Ok(()) });
+            fast_server::suggest(&dir);
             systemd::start_or_say(dir.root(), !arguments.no_start);
             added?;
         }

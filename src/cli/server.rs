@@ -8,14 +8,14 @@ use crate::host::config::address::refuse_wildcard;
 use crate::host::config::find;
 use crate::host::config::node_dir::NodeDir;
 use crate::host::text::{print, words};
-use crate::node::{moved_disks, new_server, run_server};
+use crate::node::new_server::Kind;
+use crate::node::{fast_server, moved_disks, new_server, run_server};
 use crate::tools::admin::duties::{self, change};
 use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::machines::{self, Intent};
 use crate::tools::admin::{self, Admin, tables};
 use crate::types::{ServerChanges, ServerDuty, ServerState, StorageClass, Weight};
 use crate::wire::admin::{Request, ServerStatus, listed};
-use crate::wire::lending;
 
 /// Manage the storage servers, which store file data as shards.
 #[derive(clap::Subcommand, Debug)]
@@ -26,7 +26,7 @@ pub(super) enum Command {
     Drain(Drain),
     Maintenance(Maintenance),
     Weight(Share),
-    Class(Kind),
+    Class(Class),
     Remove(Remove),
     AllowDeleting(AllowDeleting),
     Run(Run),
@@ -59,6 +59,11 @@ pub(super) struct Add {
     /// after the agent's].
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
+
+    /// Add a fast server, on an SSD. Once enough machines have one, they take the small writes of
+    /// all volumes without a class, and their oldest data moves to the other servers as they fill.
+    #[arg(long)]
+    fast: bool,
 }
 
 /// Move all data off a server so that it can be removed.
@@ -112,7 +117,7 @@ pub(super) struct Share {
 /// ssd`) stores its data only on servers of that class. Other volumes use all servers except those
 /// of class `lent` (see `okapifs lend`).
 #[derive(clap::Args, Debug)]
-pub(super) struct Kind {
+pub(super) struct Class {
     /// The name of a server (see `okapifs server list`), or of a machine to select all its servers.
     name: String,
 
@@ -177,26 +182,12 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
             let cluster = find::cluster(cluster)?;
             let status = admin::run(&cluster, Admin::status)?;
             print::table(&tables::servers(&status));
+            NodeDir::existing(&find::node_dir(None, cluster.config_dir.to_str())?)
+                .iter()
+                .for_each(fast_server::suggest);
             Ok(())
         }
-        Command::Add(Add { dir, disk, listen }) => {
-            if let Some(listen) = listen {
-                refuse_wildcard(listen)?;
-            }
-            let dir = NodeDir::existing(&find::node_dir(dir.as_deref(), cluster)?)?;
-            if let Some(disk) = disk
-                && moved_disks::take_in(&dir, disk, listen.as_deref())?
-            {
-                return Ok(());
-            }
-            new_server::refuse_taken(&dir, disk.as_slice())?;
-            let (name, is_started) = new_server::add(&dir, disk.as_deref(), listen.as_deref())?;
-            print::line(match is_started {
-                true => format!("made {}; its agent starts it", dir.of(&name).display()),
-                false => format!("made {name}; next: okapifs agent {}", dir.root().display()),
-            });
-            Ok(())
-        }
+        Command::Add(arguments) => add(arguments, cluster),
         Command::Drain(Drain { name, undo: true })
         | Command::Maintenance(Maintenance { name, end: true }) => {
             assign(name, ServerDuty::Serve, cluster)
@@ -217,13 +208,16 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
                 Ok(())
             })
         }
-        Command::Class(Kind { name, class }) => {
+        Command::Class(Class { name, class }) => {
             on(name, Intent::Adjust, cluster, async |admin, names| {
                 let changes = ServerChanges { class: Some(*class), ..ServerChanges::default() };
-                // A machine name does not select the machine's lent server here.
-                let is_meant =
-                    |one: &&String| names.len() == 1 || !one.starts_with(lending::PREFIX);
-                let names: &[String] = &Vec::from_iter(names.iter().filter(is_meant).cloned());
+                // A machine name selects only the machine's main servers here.
+                let servers = admin.status().await?.servers;
+                let is_main = |name: &String| {
+                    servers.iter().any(|it| it.name == *name && it.storage_class().is_main())
+                };
+                let main = Vec::from_iter(names.iter().cloned().filter(is_main));
+                let names = if main.is_empty() { names } else { &main };
                 change(admin, name, names, changes).await?;
                 each(names, |name| match *class {
                     StorageClass::NONE => format!("{name} has no class"),
@@ -246,6 +240,31 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
             allow_deleting(admin, &Vec::from_iter(up.map(|server| server.name))).await
         }),
     }
+}
+
+fn add(Add { dir, disk, listen, fast }: &Add, cluster: Option<&str>) -> anyhow::Result<()> {
+    let (listen, kind) = (listen.as_deref(), if *fast { Kind::Fast } else { Kind::Main });
+    listen.into_iter().try_for_each(refuse_wildcard)?;
+    let dir = NodeDir::existing(&find::node_dir(dir.as_deref(), cluster)?)?;
+    if let Some(disk) = disk
+        && moved_disks::take_in(&dir, disk, listen)?
+    {
+        return Ok(());
+    }
+    match kind {
+        Kind::Main => new_server::refuse_taken(&dir, disk.as_slice())?,
+        Kind::Fast => fast_server::refuse_second(&dir, disk.as_deref())?,
+    }
+    let (name, is_started) = new_server::add(&dir, disk.as_deref(), listen, kind)?;
+    print::line(match is_started {
+        true => format!("made {}; its agent starts it", dir.of(&name).display()),
+        false => format!("made {name}; next: okapifs agent {}", dir.root().display()),
+    });
+    match kind {
+        Kind::Main => fast_server::suggest(&dir),
+        Kind::Fast => fast_server::warn_of_boot_disk(&dir, &name),
+    }
+    Ok(())
 }
 
 async fn allow_deleting(admin: &Admin, names: &[String]) -> anyhow::Result<()> {

@@ -34,6 +34,7 @@ use super::net::servers::ServerLinks;
 use super::read::blocks::Blocks;
 use super::read::fetcher::Unreadable;
 use super::session::{Session, wrong_reply};
+use super::write::core::tier::Tier;
 use super::write::placer::Placer;
 use crate::crypto::Credentials;
 use crate::env::clock::SystemClock;
@@ -245,7 +246,7 @@ impl Rewriter {
         // The volume's width or key may have just changed, which may be the reason for this work.
         self.session.renew().await;
         self.session.doubt_keys();
-        if !portion.is_urgent && !self.avoided.all(&self.session.placement()).is_empty() {
+        if !portion.is_urgent && self.avoids_main_server() {
             return Err(RewriteError::Stalled);
         }
         let volume = portion.volume;
@@ -266,7 +267,8 @@ impl Rewriter {
                     // A server may fail during the rewrite. The leader decides whether `possible`
                     // is enough, because only the leader knows which lenders remain.
                     let kept = parity(&load, &old).min(possible);
-                    self.replace(volume, load, payload, kept).await?;
+                    let tier = self.tier(&load, &old);
+                    self.replace(volume, tier, load, payload, kept).await?;
                 }
                 Err(unreadable) => {
                     // Repack the readable extents, so that they need not wait for the unreadable
@@ -281,6 +283,19 @@ impl Rewriter {
         outcome
     }
 
+    fn avoids_main_server(&self) -> bool {
+        let map = self.session.placement();
+        self.avoided.all(&map).into_iter().any(|server| !map.is_fast(server))
+    }
+
+    /// Data stays on the fast servers if all of it is there, and never moves up.
+    fn tier(&self, load: &Load, old: &BTreeMap<StripeId, StripeRecord>) -> Tier {
+        let map = self.session.placement();
+        let sources = load.copies.iter().filter_map(|copied| old.get(&copied.stripe));
+        let mut shards = sources.flat_map(|stripe| &stripe.shards);
+        if shards.all(|place| map.is_fast(place.server)) { Tier::Fast } else { Tier::Main }
+    }
+
     /// Returns true if a new stripe would be better than the worst of its source stripes, or as
     /// wide as the volume allows. While servers stall it may be neither, and would be rewritten
     /// endlessly.
@@ -291,7 +306,7 @@ impl Rewriter {
         old: &BTreeMap<StripeId, StripeRecord>,
     ) -> bool {
         let placement = self.session.placement();
-        if self.avoided.all(&placement).is_empty() {
+        if !self.avoids_main_server() {
             return true;
         }
         let now = self.placer.width(volume, load.length);
@@ -339,6 +354,7 @@ impl Rewriter {
     async fn replace(
         &self,
         volume: VolumeId,
+        tier: Tier,
         load: Load,
         payload: Bytes,
         parity_min: u8,
@@ -346,7 +362,7 @@ impl Rewriter {
         let Load { pieces, .. } = load;
         let hints: Vec<StripePiece> = pieces.iter().map(|moved| moved.piece).collect();
         // Give up if too few servers are up, because other clients need them more.
-        let placing = timeout(PLACE_TIMEOUT, self.placer.place(volume, &payload, &hints));
+        let placing = timeout(PLACE_TIMEOUT, self.placer.place(volume, tier, &payload, &hints));
         let placed = placing.await.unwrap_or(Err(Errno::Io)).map_err(RewriteError::NotTaken)?;
         let stripe = StripeRecord::clone(&placed.record);
         let id = stripe.id;

@@ -107,6 +107,11 @@ pub trait DiskFile: Send + Sync {
     ///
     /// Returns the operating system's error. Not every filesystem can punch holes.
     fn punch(&self, offset: u64, length: u64) -> io::Result<()>;
+
+    /// Returns the first range from `offset` on that may have data. All bytes before it are zeros.
+    fn next_data(&self, offset: u64) -> std::ops::Range<u64> {
+        offset..u64::MAX
+    }
 }
 
 /// Returns true if a call failed because of a damaged sector or inode. The rest of the disk may be

@@ -63,7 +63,7 @@ pub(crate) fn knob<T>(usual: T, small: T) -> T {
 }
 
 /// Returns true if a read or write of this many bytes should overtake larger ones. A disk needs
-/// about as long for it as for a single block.
+/// about as long for it as for a single block. Servers put shards of this size into packs.
 pub(crate) fn is_small(bytes: u64) -> bool {
     bytes <= knob(256 << 10, 12 << 10)
 }

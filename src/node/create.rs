@@ -136,7 +136,7 @@ pub(crate) fn add_servers(
     domain: impl Fn(&str) -> String,
     listen: impl Fn(u32) -> String,
 ) -> anyhow::Result<()> {
-    let missing = (count as usize).saturating_sub(dir.live_servers()?.len());
+    let missing = (count as usize).saturating_sub(super::new_server::main_count(dir)?);
     if missing == 0 {
         return Ok(());
     }

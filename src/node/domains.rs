@@ -51,7 +51,8 @@ async fn unite(dir: &NodeDir) -> anyhow::Result<bool> {
     if apart.is_empty() {
         return Ok(true);
     }
-    if !may_be_one(&status, &here) || !leaves_room(&admin, &here).await? {
+    let main = new_server::there_of(dir, new_server::Kind::Main)?;
+    if !may_be_one(&status, &here) || !leaves_room(&admin, &main).await? {
         return Ok(false);
     }
     let domain = match new_server::common_domain(dir)? {
@@ -81,7 +82,8 @@ fn may_be_one(status: &Status, here: &[String]) -> bool {
 
 /// Returns true if every writable volume would stay writable with only one server on this machine.
 async fn leaves_room(admin: &Admin, here: &[String]) -> anyhow::Result<bool> {
-    let (now, then) = (admin.losses(&[]).await?, admin.losses(&here[1..]).await?);
+    let (now, then) =
+        (admin.losses(&[]).await?, admin.losses(here.get(1..).unwrap_or_default()).await?);
     Ok(then.volumes_waiting == now.volumes_waiting && then.volumes_full == now.volumes_full)
 }
 

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
+use super::new_server::Kind;
 use super::rejoin::Disks;
-use super::{moved_disks, new_monitor, new_server};
+use super::{fast_server, moved_disks, new_monitor, new_server};
 use crate::crypto::{Invited, Issued, NewKey, Token};
 use crate::env::system::credentials;
 use crate::env::system::rpc::{ConnectError, Connection};
@@ -20,6 +21,7 @@ use crate::host::config::{AgentFile, ClientFile, ConfigFile, ServerFile};
 use crate::host::text::print;
 use crate::tools::admin::{Admin, block_on, unexpected};
 use crate::types::TokenRole;
+use crate::types::level::FAST_LEVEL;
 use crate::wire;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::trust::{Enrolled, Join, Joined, monitor_name, server_name};
@@ -94,6 +96,26 @@ pub(super) async fn call(
     }
 }
 
+/// Fails if the cluster cannot have fast servers yet. This does not use the token up.
+pub(crate) async fn require_fast_level(monitor: &str, token: &Token) -> anyhow::Result<()> {
+    call(monitor, token, &Request::Ping, FAST_LEVEL).await?.map(drop).context(
+        "--fast needs a newer okapifs on the cluster's other machines: upgrade them first (see `okapifs status` there), or omit it",
+    )
+}
+
+/// Adds a fast server in the node directory.
+pub(crate) fn add_fast(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
+    let (name, _) = new_server::add(dir, None, Some(listen), Kind::Fast).with_context(|| {
+        format!(
+            "this machine has joined, but has no fast server; next: okapifs server add --fast {}",
+            dir.root().display()
+        )
+    })?;
+    print::line(format_args!("  server   {listen}, fast"));
+    fast_server::warn_of_boot_disk(dir, &name);
+    Ok(())
+}
+
 /// Returns true if all certificates were issued. A node's monitor certificate is optional.
 fn is_complete(joined: &Joined, asked: usize) -> bool {
     let came = joined.certificates.len();
@@ -109,7 +131,7 @@ pub(crate) fn add_disks(
     let mut failed = Vec::new();
     for (disk, number) in disks.iter().zip(first..) {
         let listen = address.server(number);
-        match new_server::add(dir, Some(disk), Some(&listen)) {
+        match new_server::add(dir, Some(disk), Some(&listen), Kind::Main) {
             Ok(_) => print::line(format_args!("  server   {listen}, on {}", disk.display())),
             Err(error) => {
                 let (root, disk) = (dir.root().display(), disk.display());

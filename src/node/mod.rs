@@ -19,6 +19,7 @@ pub(crate) mod create;
 pub(crate) mod disks;
 mod domains;
 mod enroll;
+pub(crate) mod fast_server;
 pub(crate) mod join;
 pub(crate) mod lend;
 pub(crate) mod listen;

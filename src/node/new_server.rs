@@ -19,9 +19,16 @@ use crate::host::text::print;
 use crate::server::Sharers;
 use crate::tools::admin;
 use crate::tools::admin::fleet::Fleet;
+use crate::types::level::FAST_LEVEL;
 use crate::wire::admin::Status;
 use crate::wire::registry::FIRST_MACHINE;
 use crate::wire::trust::{Enrolled, Enrolling, server_name};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Main,
+    Fast,
+}
 
 /// Enrolls a new server and creates its directory, on `disk` if given. Returns its name, and
 /// whether a running agent starts it.
@@ -29,6 +36,7 @@ pub(crate) fn add(
     dir: &NodeDir,
     disk: Option<&Path>,
     listen: Option<&str>,
+    kind: Kind,
 ) -> anyhow::Result<(String, bool)> {
     // The port stays reserved until the agent has been notified.
     let port;
@@ -43,9 +51,10 @@ pub(crate) fn add(
         true => server_name(&dir.next_number(Role::Server)?.to_string()),
         false => server_name(&find::credentials(&dir.agent())?.identity().name),
     };
-    let fleet = admin::run(&find::configured(&dir.client())?, Fleet::of)?;
+    let level = if kind == Kind::Fast { FAST_LEVEL } else { 0 };
+    let fleet = admin::run_at(&find::configured(&dir.client())?, level, Fleet::of)?;
     enroll(dir, Enrolling::Server, name, |enrolled, issued| {
-        write(dir, &fleet, enrolled, issued, disk, listen)
+        write(dir, &fleet, enrolled, issued, disk, listen, kind)
     })
 }
 
@@ -58,6 +67,7 @@ fn write(
     issued: &Issued,
     disk: Option<&Path>,
     listen: String,
+    kind: Kind,
 ) -> anyhow::Result<()> {
     let home = dir.of(&enrolled.name);
     if home.exists() {
@@ -74,7 +84,8 @@ fn write(
         None => free_domain(&fleet.status, &fleet.own_id),
     };
     let cluster = find::credentials(&dir.client())?.identity().cluster;
-    ServerFile::new(cluster, listen, domain, enrolled.monitors.clone()).save(&home)
+    let file = ServerFile::new(cluster, listen, domain, enrolled.monitors.clone());
+    ServerFile { fast: kind == Kind::Fast, ..file }.save(&home)
 }
 
 /// Creates a server's directory on `disk`, and makes `home` in the node's directory a link to it.
@@ -114,7 +125,7 @@ pub(crate) fn refuse_unless_free(disk: &Path, name: &str) -> anyhow::Result<()> 
 pub(crate) fn refuse_taken(dir: &NodeDir, disks: &[PathBuf]) -> anyhow::Result<()> {
     let own = dir.root().ancestors().find_map(|path| fs::metadata(path).ok());
     let mut taken = Vec::new();
-    for name in if dir.root().exists() { there(dir)? } else { Vec::new() } {
+    for name in if dir.root().exists() { there_of(dir, Kind::Main)? } else { Vec::new() } {
         let home = dir.of(&name).canonicalize()?;
         let on = home.parent().context("a server's directory is in another")?;
         taken.push((name, fs::metadata(on)?));
@@ -187,6 +198,23 @@ pub(crate) fn free_domain(status: &Status, host: &str) -> String {
     let numbered = (2..).map(|number: u32| format!("{host}-{number}"));
     let mut names = std::iter::once(host.to_owned()).chain(numbered);
     names.find(|name| !taken.contains(name.as_str())).expect("numbers do not end")
+}
+
+/// Like [`there`], for the servers of one kind.
+pub(crate) fn there_of(dir: &NodeDir, kind: Kind) -> anyhow::Result<Vec<String>> {
+    let mut servers = there(dir)?;
+    servers.retain(|name| kind_of(&dir.of(name)) == kind);
+    Ok(servers)
+}
+
+/// Counts the servers that `okapifs up --servers` refers to.
+pub(super) fn main_count(dir: &NodeDir) -> anyhow::Result<usize> {
+    Ok(dir.live_servers()?.iter().filter(|name| kind_of(&dir.of(name)) == Kind::Main).count())
+}
+
+/// A server whose configuration cannot be read counts as a main server.
+fn kind_of(home: &Path) -> Kind {
+    if ServerFile::load(home).is_ok_and(|file| file.fast) { Kind::Fast } else { Kind::Main }
 }
 
 /// Returns this machine's servers whose disks are present and whose configuration is readable.

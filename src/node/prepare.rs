@@ -109,7 +109,7 @@ fn check_shape(dir: &NodeDir, shape: Shape) -> anyhow::Result<usize> {
     if shape.monitors.is_some_and(|wanted| (wanted as usize) < there) {
         bail!("the cluster has {there} monitors; `okapifs monitor remove` removes one");
     }
-    let there = dir.live_servers()?.len();
+    let there = super::new_server::main_count(dir)?;
     let servers = shape.servers.map_or(there, |wanted| wanted as usize);
     if servers < there {
         bail!("the cluster has {there} servers; `okapifs server drain`, then `remove` removes one");

@@ -14,6 +14,7 @@ use crate::host::agent::daemon::{Daemon, serving_runtime, until_asked};
 use crate::host::config::address::refuse_wildcard;
 use crate::host::config::node_dir::NodeDir;
 use crate::host::config::{ConfigFile, ServerFile, find};
+use crate::server::store::Limits;
 use crate::server::{self, Config, JoinError, RunError};
 use crate::wire::servers::Description;
 
@@ -21,6 +22,8 @@ use crate::wire::servers::Description;
 /// it serves clients. Clients should keep 90% of their speed, and a client that reads one small
 /// block at a time loses somewhat more than this share.
 const REBUILD_SHARE: u64 = 7;
+/// Default of `packs_bytes`. A start reads all packs, and an SSD reads this much in seconds.
+const PACKS_BYTES: u64 = 4 << 30;
 
 /// Runs the server in `dir` until it is asked to end. `overrides` are `KEY=VALUE` settings.
 pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::Result<()> {
@@ -77,7 +80,10 @@ pub(crate) fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
         domain: file.domain.clone(),
         monitors: file.monitors.clone(),
         credentials: find::credentials_for(dir, file.id()?)?,
-        capacity: file.capacity_bytes,
+        limits: Limits {
+            capacity: file.capacity_bytes,
+            fast_packs: file.fast.then(|| file.packs_bytes.unwrap_or(PACKS_BYTES)),
+        },
         sharers: new_server::sharers(dir)?,
         rebuild_share: u32::try_from(file.rebuild_share.unwrap_or(REBUILD_SHARE)).unwrap_or(100),
         scrub: file.scrub(),

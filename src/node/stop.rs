@@ -93,7 +93,9 @@ async fn wait_for_backup(dir: &NodeDir) -> anyhow::Result<()> {
 /// Returns true if the leader has to choose one of the `local` servers to keep a backup.
 fn gets_backup(local: &[String], all: &[ServerStatus]) -> bool {
     let domains = |is_local: bool| {
-        let present = all.iter().filter(|one| one.state != ServerState::Down && !one.is_lent());
+        let present = all
+            .iter()
+            .filter(|one| one.state != ServerState::Down && one.storage_class().is_main());
         let chosen = present.filter(|one| local.contains(&one.name) == is_local);
         BTreeSet::from_iter(chosen.map(|one| &one.domain))
     };

@@ -16,7 +16,7 @@ use super::witness::{self, Witness};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::rpc::ConnectError;
 use crate::env::{sometimes, task};
-use crate::types::level::DESCRIPTION_LEVEL;
+use crate::types::level::{DESCRIPTION_LEVEL, FAST_LEVEL};
 use crate::types::{OpSeq, Program, ServerId};
 use crate::wire::lending::Lending;
 use crate::wire::metadata::{Refusal, Request, Response};
@@ -86,6 +86,12 @@ struct Link {
     is_complaining: bool,
     /// The description that the monitors have accepted since the last registration.
     described: Option<Description>,
+}
+
+impl Link {
+    fn level(&self) -> u32 {
+        self.monitors.target().borrow().as_ref().map_or(0, |to| to.connection.level())
+    }
 }
 
 /// The reason why a call to the monitors failed.
@@ -214,8 +220,7 @@ impl MemberTask {
             Some(Following { recovery: notice.id, latest: latest.max(backed_up), spares })
         });
         let description = Description { following, ..self.description.clone() };
-        let level = link.monitors.target().borrow().as_ref().map_or(0, |to| to.connection.level());
-        if level < DESCRIPTION_LEVEL || link.described.as_ref() == Some(&description) {
+        if link.level() < DESCRIPTION_LEVEL || link.described.as_ref() == Some(&description) {
             return;
         }
         let request = Request::Describe { server, description: description.clone() };
@@ -284,7 +289,18 @@ impl MemberTask {
         if membership.is_scanning() {
             sometimes!("a server registers while it scans");
         }
-        let request = Request::Register(servers::Register {
+        let mut variant: fn(servers::Register) -> Request = Request::Register;
+        if self.shared.store.packs_usage().is_some() {
+            // The level is known only on a connection.
+            self.call(link, Request::Ping).await?;
+            if link.level() < FAST_LEVEL {
+                return Err(CallFailure::Later(format!(
+                    "a fast server needs level {FAST_LEVEL}: see `okapifs status`"
+                )));
+            }
+            variant = Request::RegisterFast;
+        }
+        let request = variant(servers::Register {
             address: self.register.address.clone(),
             domain: self.register.domain.clone(),
             node: self.register.node.clone(),
@@ -343,7 +359,11 @@ impl MemberTask {
         link: &mut Link,
     ) -> Result<(), CallFailure> {
         let sent = self.shared.clock.monotonic();
-        let mut answer = match self.call(link, Request::Heartbeat(heartbeat)).await? {
+        let request = match self.shared.store.packs_usage() {
+            Some(packs) => Request::FastHeartbeat { heartbeat, packs },
+            None => Request::Heartbeat(heartbeat),
+        };
+        let mut answer = match self.call(link, request).await? {
             Response::HeartbeatReply(answer) => answer,
             Response::DeletionOrders(answer, ordered) => {
                 if membership.deletes() && !membership.is_scanning() {

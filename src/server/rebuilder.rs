@@ -65,8 +65,9 @@ struct Inner {
 struct State {
     /// All shards that the monitors currently want rebuilt.
     ordered: BTreeSet<ShardId>,
-    /// The orders that have not been started.
-    wanted: BTreeMap<ShardId, Restore>,
+    /// The orders that have not been started, each with the number of the message that first had it.
+    wanted: BTreeMap<ShardId, (u64, Restore)>,
+    messages: u64,
     /// The rebuilds in progress, each with a flag that is true if it runs as urgent.
     working: BTreeSet<(ShardId, bool)>,
     made: Vec<ShardId>,
@@ -97,9 +98,12 @@ impl Rebuilder {
         self.inner.sources.learn(sources, &tickets);
         let mut state = self.inner.state.lock();
         state.ordered = shards.iter().map(Restore::shard).collect();
-        let wanted = shards.into_iter().map(|rebuild| (rebuild.shard(), rebuild));
+        state.messages += 1;
+        let arrival =
+            |shard: ShardId| state.wanted.get(&shard).map_or(state.messages, |(first, _)| *first);
+        let wanted = shards.into_iter().map(|it| (it.shard(), (arrival(it.shard()), it)));
         // If a throttled rebuild becomes urgent, a second rebuild of that shard starts at once.
-        let is_new = |(shard, rebuild): &(ShardId, Restore)| {
+        let is_new = |(shard, (_, rebuild)): &(ShardId, (u64, Restore))| {
             !state.working.contains(&(*shard, rebuild.urgent))
         };
         state.wanted = wanted.filter(is_new).collect();
@@ -124,14 +128,11 @@ impl State {
     /// Takes the next order of the given priority. Normal orders wait while any urgent one is
     /// queued.
     fn take(&mut self, urgent: bool) -> Option<Restore> {
-        let mut all = self.wanted.iter();
-        let (shard, _) = match urgent {
-            true => all.find(|(_, rebuild)| rebuild.urgent)?,
-            false => all.next().filter(|_| self.wanted.values().all(|rebuild| !rebuild.urgent))?,
-        };
-        let shard = *shard;
+        // The order of arrival keeps a drain's old stripes from overtaking newer ones for days.
+        let next = self.wanted.values().min_by_key(|(arrival, it)| (!it.urgent, *arrival));
+        let shard = next.filter(|(_, rebuild)| rebuild.urgent == urgent)?.1.shard();
         self.working.insert((shard, urgent));
-        self.wanted.remove(&shard)
+        self.wanted.remove(&shard).map(|(_, rebuild)| rebuild)
     }
 }
 

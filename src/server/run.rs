@@ -18,7 +18,7 @@ use super::scanner::Scanner;
 use super::scrub::Scrubber;
 use super::service::Service;
 use super::shared::{Shared, Sharers};
-use super::store::{OpenError, Scan, Store};
+use super::store::{Limits, OpenError, Scan, Store};
 use super::throttle::Throttle;
 use super::witness::Witness;
 use crate::crypto::Credentials;
@@ -50,8 +50,7 @@ pub(crate) struct Config {
     pub monitors: Vec<String>,
     /// The server's certificate, which also contains its name.
     pub credentials: Credentials,
-    /// The maximum bytes of shards to store. With `None`, only the disk's size is a limit.
-    pub capacity: Option<u64>,
+    pub limits: Limits,
     /// Counts the servers on the directory's filesystem, including this one. They divide its free
     /// space.
     pub sharers: Sharers,
@@ -193,8 +192,8 @@ async fn stay_member(
 /// Opens the store on a thread that may wait for the disk.
 async fn open_store(config: &Config) -> Result<(Store, Option<Scan>), RunError> {
     let disk = disk::at(&config.dir);
-    let (cluster, capacity) = (config.credentials.identity().cluster, config.capacity);
-    let opening = task::blocking(move || Store::start(disk, cluster, capacity));
+    let (cluster, limits) = (config.credentials.identity().cluster, config.limits);
+    let opening = task::blocking(move || Store::start(disk, cluster, limits));
     let opened = opening.await.map_err(io::Error::other)?;
     opened.map_err(|error| RunError::Store { dir: config.dir.clone(), error })
 }

@@ -148,7 +148,7 @@ async fn start_scrubbing(
         domain: "here".into(),
         monitors: vec![monitor.to_string()],
         credentials: issue(cluster, Role::Server, "s", now()),
-        capacity: None,
+        limits: Default::default(),
         sharers: Arc::new(|| 1),
         rebuild_share: 10,
         scrub,

@@ -10,7 +10,8 @@ const BYTES_MAX: usize = 16;
 const NONE: &str = "none";
 
 /// A label that servers have and volumes ask for, such as `ssd` or `archive`. The default is no
-/// class. A volume without a class uses any server that is not [lent](Self::LENT).
+/// class. A volume without a class uses any *main server*, which is one that is neither
+/// [lent](Self::LENT) nor fast.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Encode, Decode)]
 pub struct StorageClass([u8; BYTES_MAX]);
 
@@ -26,9 +27,18 @@ impl StorageClass {
     /// The class of servers on computers that are sometimes switched off (`okapifs lend`).
     pub const LENT: Self = Self(*b"lent\0\0\0\0\0\0\0\0\0\0\0\0");
 
-    /// Returns true if a volume of this class may store data on a server of the class `server`.
+    /// The class of the servers that take small writes (`okapifs server add --fast`). No user can
+    /// choose this name, and no class [takes](Self::takes) it, so it adds no capacity.
+    pub(crate) const FAST: Self = Self(*b"+fast\0\0\0\0\0\0\0\0\0\0\0");
+
+    /// Returns true if a volume of this class may keep data on a server of the class `server`.
     pub fn takes(self, server: Self) -> bool {
-        self == server || (self == Self::NONE && server != Self::LENT)
+        server != Self::FAST && (self == server || (self == Self::NONE && server != Self::LENT))
+    }
+
+    /// Returns true if a server of this class is neither lent nor fast.
+    pub(crate) fn is_main(self) -> bool {
+        Self::NONE.takes(self)
     }
 
     /// Returns true if volumes of these two classes may have data on the same server.

@@ -183,6 +183,10 @@ impl ServerEntry {
         self.duty == ServerDuty::Serve && self.weight > Weight(0)
     }
 
+    pub(crate) fn is_fast(&self) -> bool {
+        self.class == StorageClass::FAST
+    }
+
     /// Returns true if the server can get new data now.
     pub fn takes_data(&self) -> bool {
         self.state == ServerState::Up && self.is_for_data()
@@ -198,6 +202,10 @@ impl PlacementMap {
             has_shard && server.class == StorageClass::LENT && server.state == ServerState::Down
         });
         away.count() > stripe.width.parity.into()
+    }
+
+    pub(crate) fn is_fast(&self, server: ServerId) -> bool {
+        self.servers.iter().any(|entry| entry.id == server && entry.is_fast())
     }
 
     /// Returns a volume's entry, or `None` if the volume is newer than this map.

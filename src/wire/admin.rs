@@ -560,7 +560,12 @@ pub struct ServerStatus {
 impl ServerStatus {
     /// Returns the parsed form of `class`.
     pub fn storage_class(&self) -> StorageClass {
-        self.class.as_ref().and_then(|name| name.parse().ok()).unwrap_or_default()
+        let chosen = self.class.as_ref().and_then(|name| name.parse().ok());
+        if self.is_fast() { StorageClass::FAST } else { chosen.unwrap_or_default() }
+    }
+
+    pub(crate) fn is_fast(&self) -> bool {
+        self.class == StorageClass::FAST.name()
     }
 
     /// Returns the progress of the server's scan, if the server is up and still scanning.

@@ -18,7 +18,7 @@ use super::mutations::{LastPiece, Mutation, Reply};
 use super::queries::{Answer, Query, Space};
 use super::registry::Place;
 use super::servers::{
-    Compared, Description, Heartbeat, HeartbeatReply, Inventory, Register, Registered,
+    Compared, Description, Heartbeat, HeartbeatReply, Inventory, Register, Registered, Usage,
 };
 use super::{admin, backup, recovery, trust};
 use crate::types::{
@@ -199,6 +199,11 @@ pub enum Request {
     /// A mount describes its programs. It never sends a report twice. Answered by
     /// [`Response::Done`]. Level 5.
     Report { session: SessionId, report: Report },
+    /// [`Request::Register`] for a fast server. Level 5.
+    RegisterFast(Register),
+    /// [`Request::Heartbeat`] for a fast server, with the bytes of its packed shards and their
+    /// limit. Level 5.
+    FastHeartbeat { heartbeat: Heartbeat, packs: Usage },
 }
 
 /// A mount's new process continues the session of the process that it has replaced. The session

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use super::core::commit_queue::{FreezeSeq, Outline};
 use super::core::pack::Packing;
 use super::core::run_buffer::RunBuffer;
+use super::core::tier::{Tier, Written};
 use crate::client::file::{File, FileState, FrozenPart};
 use crate::env::task;
 use crate::types::{Ino, StripePiece, VolumeId};
@@ -43,6 +44,7 @@ pub(crate) struct Frozen {
     pub(crate) volume: VolumeId,
     pub(crate) payload: Bytes,
     pub(crate) urgent: bool,
+    pub(crate) tier: Tier,
     pub(crate) files: BTreeMap<Ino, Arc<File>>,
     pub(crate) refusals: AtomicU32,
     pieces: Mutex<Vec<StripePiece>>,
@@ -86,6 +88,7 @@ pub(crate) struct StripeBuilder {
     packing: Packing,
     /// The runs, each with its offset in the payload.
     runs: Vec<(u32, Bytes)>,
+    written: Vec<Written>,
     files: BTreeMap<Ino, Arc<File>>,
     whole: Vec<(Ino, Bytes)>,
     volume: VolumeId,
@@ -94,8 +97,8 @@ pub(crate) struct StripeBuilder {
 
 impl StripeBuilder {
     pub(crate) fn new(seq: FreezeSeq, which: Which, volume: VolumeId) -> Self {
-        let (packing, runs, files, whole) = Default::default();
-        Self { seq, which, packing, runs, files, whole, volume, done: false }
+        let (packing, runs, written, files, whole) = Default::default();
+        Self { seq, which, packing, runs, written, files, whole, volume, done: false }
     }
 
     /// Returns true if the stripe is full, or if none of the remaining files should be added.
@@ -156,6 +159,7 @@ impl StripeBuilder {
             volume: self.volume,
             payload,
             urgent,
+            tier: Tier::of(&self.written, matches!(self.which, Which::Urgent | Which::Express)),
             files: self.files,
             refusals: AtomicU32::new(0),
             pieces: Mutex::new(self.packing.into_pieces()),
@@ -178,6 +182,8 @@ impl StripeBuilder {
             let Some((offset, run)) = taken else { break };
             let length = u32::try_from(run.data.len()).expect("a run is at most a stripe");
             let at = self.packing.add(ino, offset, length);
+            let saved_size = state.base.as_ref().map_or(0, |base| base.size);
+            self.written.push(Written { offset, length: length.into(), saved_size });
             let bytes = Bytes::from_owner(run.data);
             self.runs.push((at, bytes.clone()));
             pieces.push((offset, bytes));

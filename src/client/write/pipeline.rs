@@ -173,7 +173,8 @@ impl Pipeline {
         let (flusher, events) = (Arc::clone(&self.flusher), self.events.clone());
         task::spawn(async move {
             let pieces = frozen.pieces();
-            let placing = flusher.placer.place(frozen.volume, &frozen.payload, &pieces);
+            let placing =
+                flusher.placer.place(frozen.volume, frozen.tier, &frozen.payload, &pieces);
             let (placed, md5s) = tokio::join!(placing, frozen.md5s());
             if let Err(errno) = placed {
                 flusher.lose(&frozen, errno).await;

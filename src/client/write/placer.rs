@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use super::core::full_servers::FullServers;
 use super::core::placement::{self, Choice, Without};
 use super::core::stripe_write::{Cluster, Event, Step, StripeWrite};
+use super::core::tier::Tier;
 use crate::client::core::full::Full;
 use crate::client::net::avoided::Avoided;
 use crate::client::net::in_flight::InFlight;
@@ -22,12 +23,12 @@ use crate::client::session::Session;
 use crate::codec::buffers::Buffer;
 use crate::codec::shard::{self, ShardImage, StripeIdent};
 use crate::crypto::volume::stripe;
-use crate::env::sometimes;
+use crate::env::{is_small, sometimes};
 use crate::types::level::SNAPSHOTS_LEVEL;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{
-    Codec, Epoch, Errno, PlacementMap, ServerId, ServerState, ShardIndex, ShardPlace, StripeId,
-    StripePiece, StripeRecord, VolumeId, Width, sealed,
+    Codec, Epoch, Errno, PlacementMap, ServerEntry, ServerId, ServerState, ShardIndex, ShardPlace,
+    StripeId, StripePiece, StripeRecord, VolumeId, Width, sealed,
 };
 use crate::wire::queries::{Answer, Query};
 use crate::wire::shards::{Refusal, ShardId};
@@ -45,6 +46,10 @@ const VOLUME_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to retry full servers while waiting for other servers.
 const FULL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
+/// A small stripe leaves a fast server that has been silent for this long. The usual rule for late
+/// shards needs other shards to finish, and all the stripe's fast servers may hang.
+const FAST_SILENCE_MAX: Duration = Duration::from_millis(1500);
+
 pub(crate) struct Placer {
     session: Arc<Session>,
     shards: Arc<dyn Shards>,
@@ -52,7 +57,8 @@ pub(crate) struct Placer {
     full: Mutex<FullServers>,
     /// Limits how long writers wait for space.
     space_timeout: Mutex<Full>,
-    in_flight: InFlight,
+    /// One for each [`Tier`], because a hard disk is no straggler for being slower than an SSD.
+    in_flight: [InFlight; 2],
 }
 
 /// A stripe whose shards are all durable.
@@ -65,6 +71,7 @@ pub(crate) struct Placed {
 
 #[derive(Clone, Copy)]
 struct Wanted {
+    tier: Tier,
     volume: VolumeId,
     /// The length of the content. Authentication tags do not count towards the width, because a
     /// small file would then need two servers.
@@ -94,13 +101,14 @@ impl Placer {
     pub(crate) async fn place(
         &self,
         volume: VolumeId,
+        tier: Tier,
         payload: &Bytes,
         pieces: &[StripePiece],
     ) -> Result<Placed, Errno> {
         let length = u32::try_from(payload.len()).expect("a stripe's length fits");
         let payload = &self.encrypt(volume, payload).await?;
         let began = self.session.monotonic();
-        let mut wanted = Wanted { volume, length, asked: began };
+        let mut wanted = Wanted { tier, volume, length, asked: began };
         let (mut complained, mut was_freeing, mut full_since) = (false, true, None);
         loop {
             if self.session.read_only() || self.session.is_revoked() {
@@ -116,8 +124,12 @@ impl Placer {
             }
             // Check with a dummy ID to avoid wasting a real one. Whether the stripe can be placed
             // does not depend on its ID.
+            if wanted.tier == Tier::Fast && self.choose_fast(wanted, StripeId(0)).is_none() {
+                wanted.tier = Tier::Main;
+            }
             let may_catch_up = self.may_catch_up();
             match self.choose(wanted, StripeId(0), &[]) {
+                _ if wanted.tier == Tier::Fast => {}
                 Choice::Place(width, _) if may_catch_up && self.is_cramped(wanted, width) => {
                     self.session.renew().await;
                     self.wait_for_servers().await;
@@ -158,7 +170,11 @@ impl Placer {
                 complained = false;
             }
             let id = self.session.next_stripe().await?;
-            if let Choice::Place(width, servers) = self.choose(wanted, id, &[])
+            let chosen = match wanted.tier {
+                Tier::Fast => self.choose_fast(wanted, id),
+                Tier::Main => self.choose(wanted, id, &[]).placed(),
+            };
+            if let Some((width, servers)) = chosen
                 && let Some(placed) =
                     self.attempt(wanted, id, width, &servers, payload, pieces).await
             {
@@ -168,6 +184,10 @@ impl Placer {
             }
             self.session.ids.mark_garbage(id);
             self.session.ids.stripe_done(id);
+            // The fast servers get only one attempt.
+            if std::mem::replace(&mut wanted.tier, Tier::Main) == Tier::Fast {
+                sometimes!("a fast stripe falls back to the main servers");
+            }
         }
     }
 
@@ -195,15 +215,22 @@ impl Placer {
     /// Returns the width that a stripe of `length` bytes would get in this volume now, or `None` if
     /// it cannot be placed.
     pub(crate) fn width(&self, volume: VolumeId, length: u32) -> Option<Width> {
-        let wanted = Wanted { volume, length, asked: self.session.monotonic() };
-        match self.choose(wanted, StripeId(0), &[]) {
-            Choice::Place(width, _) => Some(width),
-            Choice::Wait { .. } | Choice::Full => None,
-        }
+        let wanted = Wanted { tier: Tier::Main, volume, length, asked: self.session.monotonic() };
+        self.choose(wanted, StripeId(0), &[]).placed().map(|(width, _)| width)
     }
 
-    /// Chooses servers for a stripe, excluding those in `tried`. Servers that are presumed full are
-    /// included if the stripe would otherwise be narrower or could not be placed.
+    fn choose_fast(&self, wanted: Wanted, id: StripeId) -> Option<(Width, Vec<ServerId>)> {
+        let map = Some(self.session.placement())
+            .filter(|map| map.servers.iter().any(ServerEntry::is_fast))?;
+        let without = Without {
+            avoided: self.avoided.all(&map),
+            full: self.taken_for_full(&map, wanted.length),
+        };
+        placement::choose_fast(&map, map.volume(wanted.volume)?, &without, id, wanted.length)
+    }
+
+    /// Chooses main servers for a stripe, excluding those in `tried`. Servers that are presumed full
+    /// are included if the stripe would otherwise be narrower or could not be placed.
     fn choose(&self, wanted: Wanted, id: StripeId, tried: &[ServerId]) -> Choice {
         let map = self.session.placement();
         let Some(volume) = map.volume(wanted.volume) else {
@@ -230,7 +257,8 @@ impl Placer {
 
     /// Returns true if the full servers may have space again shortly.
     fn may_catch_up(&self) -> bool {
-        let full = placement::full(&self.session.placement(), STRIPE_BYTES_MAX).collect();
+        let map = self.session.placement();
+        let full = placement::full(&map, STRIPE_BYTES_MAX).filter(|id| !map.is_fast(*id)).collect();
         self.full.lock().may_catch_up(full, self.session.monotonic())
     }
 
@@ -290,15 +318,22 @@ impl Placer {
             StripeWrite::new(usize::from(width.data), servers, self.session.monotonic());
         let mut puts = FuturesUnordered::new();
         for (index, &server) in servers.iter().enumerate() {
-            puts.push(self.put(id, index, server, &images[index]));
+            puts.push(self.put(wanted.tier, id, index, server, &images[index]));
         }
         let mut placement = self.session.watch_placement();
+        let is_hurried = wanted.tier == Tier::Fast && is_small(wanted.length.into());
+        let silence_ends = is_hurried.then(|| self.session.monotonic() + FAST_SILENCE_MAX);
         loop {
             let event = tokio::select! {
                 Some((index, server, result)) = puts.next() => {
                     self.outcome(id, index, server, result)
                 }
                 () = self.sleep_until(write.deadline()) => Event::Tick,
+                () = self.sleep_until(silence_ends) => {
+                    let since = self.session.monotonic().saturating_sub(FAST_SILENCE_MAX);
+                    let silent = write.waiting().find(|(_, it)| cluster.is_silent(*it, since));
+                    silent.map_or(Event::Tick, |(index, server)| Event::Failed(index, server))
+                }
                 _ = placement.changed() => match gone(&placement.borrow(), &write) {
                     Some((index, server)) => Event::Failed(index, server),
                     None => continue,
@@ -310,7 +345,7 @@ impl Placer {
                         sometimes!("a spare server takes a shard");
                         // The first server may still end up storing the shard too.
                         self.session.ids.mark_garbage(id);
-                        puts.push(self.put(id, index, server, &images[index]));
+                        puts.push(self.put(wanted.tier, id, index, server, &images[index]));
                     }
                     Step::Avoid(server) => {
                         self.avoided.add(server, &self.session.placement());
@@ -335,6 +370,7 @@ impl Placer {
 
     fn put(
         &self,
+        tier: Tier,
         stripe: StripeId,
         index: usize,
         server: ServerId,
@@ -344,8 +380,10 @@ impl Placer {
         let bytes = std::iter::once(&image.head).chain(&image.data).cloned().collect();
         let expected = image.hash;
         let put = self.shards.put(server, shard, bytes);
-        let (session, call) =
-            (Arc::clone(&self.session), self.in_flight.call(server, self.session.monotonic()));
+        let (session, call) = (
+            Arc::clone(&self.session),
+            self.in_flight[tier as usize].call(server, self.session.monotonic()),
+        );
         async move {
             let result = put.await;
             if matches!(result, Ok(_) | Err(ShardError::Refused(_))) {
@@ -377,7 +415,8 @@ impl Placer {
             }
             Ok(epoch) => Event::Finished(index, server, epoch),
             Err(ShardError::Refused(Refusal::Full)) => {
-                if self.full.lock().note(server, self.session.monotonic()) {
+                let is_news = self.full.lock().note(server, self.session.monotonic());
+                if is_news && !self.session.placement().is_fast(server) {
                     log::warn!("server {server} is full: new data goes to others");
                 }
                 sometimes!("a server is full");
@@ -415,6 +454,10 @@ struct ClusterView<'a> {
 
 impl Cluster for ClusterView<'_> {
     fn spare(&self, kept: &[ServerId], tried: &[ServerId]) -> Option<ServerId> {
+        // Beside shards on SSDs, one on a hard disk would look late. So the whole stripe goes there.
+        if self.wanted.tier == Tier::Fast {
+            return None;
+        }
         let map = self.placer.session.placement();
         let mut without = self.placer.avoided.all(&map);
         without.extend(self.placer.taken_for_full(&map, self.wanted.length));
@@ -430,11 +473,11 @@ impl Cluster for ClusterView<'_> {
     fn hangs(&self, server: ServerId, since: Duration) -> bool {
         let Placer { session, avoided, in_flight, .. } = self.placer;
         avoided.contains(server, &session.placement())
-            || in_flight.is_straggler(server, since, session.monotonic())
+            || in_flight[self.wanted.tier as usize].is_straggler(server, since, session.monotonic())
     }
 
     fn is_silent(&self, server: ServerId, since: Duration) -> bool {
-        self.placer.in_flight.is_silent(server, since)
+        self.placer.in_flight[self.wanted.tier as usize].is_silent(server, since)
     }
 }
 

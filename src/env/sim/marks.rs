@@ -80,6 +80,8 @@ pub(crate) const MARKS: &[&str] = &[
     "an extent map is evicted",
     "a spare server takes a shard",
     "a server is full",
+    "shards move down",
+    "a fast stripe falls back to the main servers",
     "a shard is rebuilt",
     "a torn shard is dropped",
     "a server registers while it scans",

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rustix::fs::{SeekFrom, seek};
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use crate::codec::buffers::Buffer;
@@ -197,6 +198,16 @@ impl DiskFile for Opened {
         match allocate(&self.cached, libc::FALLOC_FL_KEEP_SIZE, 0, length) {
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(()),
             allocated => allocated,
+        }
+    }
+
+    fn next_data(&self, offset: u64) -> std::ops::Range<u64> {
+        // No call uses the descriptor's position.
+        match seek(&self.cached, SeekFrom::Data(offset)) {
+            Ok(start) => start..seek(&self.cached, SeekFrom::Hole(start)).unwrap_or(u64::MAX),
+            Err(rustix::io::Errno::NXIO) => u64::MAX..u64::MAX,
+            // The filesystem cannot tell, and a read will report any damage.
+            Err(_) => offset..u64::MAX,
         }
     }
 

@@ -196,6 +196,12 @@ pub(crate) struct ServerFile {
     /// The number of days in which scrubbing reads every block once; 0 disables scrubbing.
     #[serde(deserialize_with = "values::days", default)]
     pub(crate) scrub_days: Option<u32>,
+    /// Whether it is a fast server. This cannot change after its first start.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub(crate) fast: bool,
+    /// The maximum size of a fast server's packed shards in bytes.
+    #[serde(deserialize_with = "values::size", default)]
+    pub(crate) packs_bytes: Option<u64>,
 }
 
 impl ConfigFile for ServerFile {
@@ -216,6 +222,7 @@ impl ConfigFile for ServerFile {
         Key { name: "capacity_bytes", kind: Kind::Size, default: Some("all of its disk") },
         Key { name: "rebuild_share", kind: Kind::PerCent, default: Some("7") },
         Key { name: "scrub_days", kind: Kind::Days, default: Some("30") },
+        Key { name: "packs_bytes", kind: Kind::Size, default: Some("4 GiB") },
     ];
 }
 

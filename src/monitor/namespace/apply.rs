@@ -110,8 +110,10 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
                 return Ok(Outcome::Partly);
             }
         }
-        Action::RegisterServer { name, register, key } => {
-            return servers::register(txn, at, name, register, *key);
+        Action::RegisterServer { name, register, key }
+        | Action::RegisterFastServer { name, register, key } => {
+            let is_fast = matches!(action, Action::RegisterFastServer { .. });
+            return servers::register(txn, at, name, register, *key, is_fast);
         }
         Action::Refuse { session, slot, seq, errno } => {
             return refuse(txn, at, *session, (*slot, *seq), *errno);

@@ -8,8 +8,8 @@ use bincode::{Decode, Encode};
 use super::trust::action::{TrustAction, TrustOutcome};
 use crate::monitor::store::Batch;
 use crate::types::level::{
-    CHAINS_LEVEL, CONTAINERS_LEVEL, DESCRIPTION_LEVEL, MACHINES_LEVEL, ONCE_LEVEL, RETENTION_LEVEL,
-    SURVEY_LEVEL, TAKE_OVER_LEVEL,
+    CHAINS_LEVEL, CONTAINERS_LEVEL, DESCRIPTION_LEVEL, FAST_LEVEL, MACHINES_LEVEL, ONCE_LEVEL,
+    RETENTION_LEVEL, SURVEY_LEVEL, TAKE_OVER_LEVEL,
 };
 use crate::types::{
     ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, OpSeq, Sealing, ServerChanges, ServerId,
@@ -382,6 +382,15 @@ pub enum Action {
         /// At least one.
         links: Vec<Proposal>,
     },
+    /// Like [`Self::RegisterServer`], for a server that is fast from its first registration on.
+    RegisterFastServer {
+        /// The name in its certificate.
+        name: String,
+        /// The server's description of itself.
+        register: Register,
+        /// The key for its tickets, if the server is new.
+        key: TicketKey,
+    },
 }
 
 /// A client's mutation, as the leader has decided to log it.
@@ -494,6 +503,7 @@ impl Action {
             | Self::DropHistory { .. } => RETENTION_LEVEL,
             Self::Once { .. } => ONCE_LEVEL,
             Self::Chain { .. } => CHAINS_LEVEL,
+            Self::RegisterFastServer { .. } => FAST_LEVEL,
             Self::DescribeServer { .. } => DESCRIPTION_LEVEL,
             Self::TakeOver(_) => TAKE_OVER_LEVEL,
             Self::CreateTemporary { .. }

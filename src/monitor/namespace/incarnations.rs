@@ -27,6 +27,7 @@ pub(super) fn next_op(read: &dyn Read, op: OpSeq, action: &Action) -> Result<OpS
     let incarnation = match action {
         Action::Bootstrap { incarnation, .. } if !exists(read, &keys::cluster())? => *incarnation,
         Action::RegisterServer { name, register, .. }
+        | Action::RegisterFastServer { name, register, .. }
             if is_forgotten(read, op, name, &register.witnessed)? =>
         {
             let Witnessed { state, stripe, .. } = register.witnessed;

@@ -144,7 +144,7 @@ pub(crate) fn refound(
         origin: new.origin,
         accepted: new.accepted,
         retired: new.retired.clone(),
-        servers: u32::try_from(awaited.len()).unwrap_or(u32::MAX),
+        servers: u32::try_from(without_fast(txn, &awaited)?.len()).unwrap_or(u32::MAX),
         awaited,
         lost: new.lost.clone(),
         unsurveyed: new.unsurveyed.clone(),
@@ -152,7 +152,7 @@ pub(crate) fn refound(
         is_open: false,
         awaits_key: exists(txn, &keys::master())?,
     };
-    recovery.is_open = recovery.may_open();
+    recovery.is_open = recovery.may_open(txn)?;
     txn.put(&keys::recovery(), &recovery);
     let text = "`okapifs recover` has made it the cluster's only monitor";
     events::add(txn, at, EventKind::Recovery, &new.monitor.0.name, text)?;
@@ -275,7 +275,7 @@ pub(super) fn followed(
         let text = "it has seen changes that the recovered state lacks";
         events::add(txn, at, EventKind::Recovery, name, text)?;
     }
-    recovery.is_open |= recovery.may_open();
+    recovery.is_open |= recovery.may_open(txn)?;
     txn.put(&keys::recovery(), &recovery);
     Ok(())
 }
@@ -289,10 +289,25 @@ pub(super) fn key_is_loaded(txn: &mut Txn<'_>) -> Result<(), StoreError> {
 }
 
 impl Recovery {
-    fn may_open(&self) -> bool {
-        let most_follow = 2 * self.awaited.len() < self.servers as usize;
-        self.ahead.is_empty() && (most_follow || self.awaited.is_subset(&self.lost))
+    /// Fast servers do not count, because they are usually lost together with the monitors.
+    fn may_open(&self, read: &dyn Read) -> Result<bool, StoreError> {
+        let awaited = without_fast(read, &self.awaited)?;
+        let most_follow = 2 * awaited.len() < self.servers as usize;
+        Ok(self.ahead.is_empty() && (most_follow || awaited.is_subset(&self.lost)))
     }
+}
+
+fn without_fast(
+    read: &dyn Read,
+    servers: &BTreeSet<ServerId>,
+) -> Result<BTreeSet<ServerId>, StoreError> {
+    let mut others = BTreeSet::new();
+    for &id in servers {
+        if get(read, &keys::server(id))?.is_none_or(|it| it.class != StorageClass::FAST) {
+            others.insert(id);
+        }
+    }
+    Ok(others)
 }
 
 #[cfg(test)]

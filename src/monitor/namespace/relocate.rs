@@ -21,6 +21,7 @@ use super::history::{self, Ages};
 use super::inodes::At;
 use super::keys;
 use super::records::Piece;
+use super::servers::fast_shards;
 use super::stripes::{self, References};
 use super::txn::{Txn, get};
 use crate::monitor::store::{Read, StoreError};
@@ -30,6 +31,16 @@ use crate::wire::mutations::Reply;
 
 /// Records that change in addition to those counted here: the reply and the action counter.
 const OTHERS: usize = 2;
+
+fn is_on_fast_servers(read: &dyn Read, moved: &Moved) -> Result<bool, StoreError> {
+    for extent in &moved.replaces {
+        let Some(source) = get(read, &keys::stripe(extent.stripe))? else { continue };
+        if fast_shards(read, &source.record)? < source.record.shards.len() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
 
 /// Moves extents into a new stripe.
 ///
@@ -47,9 +58,10 @@ pub(super) fn relocate(
     let ages = history::ages(txn, volume)?;
     let mut references = References::default();
     references.watch(stripe.id);
-    let mut count = 0;
+    let (mut count, is_fast) = (0, fast_shards(txn, stripe)? > 0);
     for moved in pieces {
-        if !is_as_read(txn, moved)? {
+        // Data never moves up, and a source may have moved down since the janitor read it.
+        if !is_as_read(txn, moved)? || is_fast && !is_on_fast_servers(txn, moved)? {
             continue;
         }
         if moved.piece.ino.is_past() {

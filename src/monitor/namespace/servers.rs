@@ -18,8 +18,8 @@ use crate::crypto::Role;
 use crate::monitor::store::{Read, StoreError};
 use crate::types::level::LENDING_LEVEL;
 use crate::types::{
-    Epoch, OpSeq, ServerChanges, ServerDuty, ServerId, StorageClass, StripeId, TicketKey, Weight,
-    limits,
+    Epoch, OpSeq, ServerChanges, ServerDuty, ServerId, StorageClass, StripeId, StripeRecord,
+    TicketKey, Weight, limits,
 };
 use crate::wire::lending;
 use crate::wire::servers::{Description, Register};
@@ -42,6 +42,7 @@ pub(super) fn register(
     name: &str,
     info: &Register,
     key: TicketKey,
+    is_fast: bool,
 ) -> Result<Outcome, StoreError> {
     if let Some(refused) = level::too_old(txn, &info.program)? {
         return Ok(refused);
@@ -53,6 +54,12 @@ pub(super) fn register(
         return Ok(Outcome::Refused(format!("{name} names a state that no monitor was ever at")));
     }
     let (id, server) = match find(txn, name)? {
+        Some((_, server)) if is_fast != (server.class == StorageClass::FAST) => {
+            return Ok(Outcome::Refused(format!(
+                "{name} cannot change its kind: set `fast = {}` in its server.toml again. To convert it, add a new server beside it and drain this one",
+                !is_fast
+            )));
+        }
         Some((id, server)) => {
             let witnessed = info.witnessed.member.filter(|(of, _)| *of == id);
             let latest = witnessed.map_or(server.epoch, |(_, epoch)| epoch.max(server.epoch));
@@ -64,6 +71,7 @@ pub(super) fn register(
         None => {
             let is_lent = name.starts_with(lending::PREFIX) && query::level(txn)? >= LENDING_LEVEL;
             let class = if is_lent { StorageClass::LENT } else { StorageClass::NONE };
+            let class = if is_fast { StorageClass::FAST } else { class };
             (ServerId(at.op.0), Server { class, ..Server::new(name, info, key, at.op) })
         }
     };
@@ -167,6 +175,14 @@ pub(super) fn remove(txn: &mut Txn<'_>, at: At, name: &str) -> Result<Outcome, S
     forget_goodbye(txn, id)?;
     trust::revoke(txn, at, Role::Server, name)?;
     Ok(Outcome::Done)
+}
+
+/// Returns how many of a stripe's shards are on fast servers.
+pub(super) fn fast_shards(read: &dyn Read, stripe: &StripeRecord) -> Result<usize, StoreError> {
+    let servers = stripe.shards.iter().map(|place| get(read, &keys::server(place.server)));
+    servers
+        .map(|found| Ok(usize::from(found?.is_some_and(|it| it.class == StorageClass::FAST))))
+        .sum()
 }
 
 /// Returns true if any stripe has a shard on that server.

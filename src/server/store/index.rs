@@ -70,6 +70,8 @@ pub(super) enum Condition {
 pub(super) struct Index {
     shards: Sorted<Slot>,
     used_bytes: u64,
+    /// The part of `used_bytes` that is in packs.
+    packed_bytes: u64,
     pub(super) unsaved: Unsaved,
 }
 
@@ -167,6 +169,7 @@ impl Index {
     fn replace(&mut self, id: ShardId, entry: Entry) -> Option<Entry> {
         if let Place::Pack(record) = entry.place {
             assert_eq!(record.length, entry.image_bytes, "a record must be as long as its image");
+            self.packed_bytes += u64::from(record.length);
         }
         self.used_bytes += u64::from(entry.image_bytes);
         let before = self.shards.insert(Slot::new(id, entry)).as_ref().map(Slot::entry);
@@ -188,6 +191,9 @@ impl Index {
     fn subtract(&mut self, entry: Entry) {
         let left = self.used_bytes.checked_sub(u64::from(entry.image_bytes));
         self.used_bytes = left.expect("the used bytes include every image");
+        if let Place::Pack(record) = entry.place {
+            self.packed_bytes -= u64::from(record.length);
+        }
     }
 
     /// Changes a shard's condition and returns the previous one, unless the shard has moved or is
@@ -208,6 +214,10 @@ impl Index {
     /// Returns the total length of all images.
     pub(super) fn used_bytes(&self) -> u64 {
         self.used_bytes
+    }
+
+    pub(super) fn packed_bytes(&self) -> u64 {
+        self.packed_bytes
     }
 
     pub(super) fn len(&self) -> usize {

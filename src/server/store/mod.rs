@@ -51,11 +51,12 @@ pub use self::identity::Identity;
 use self::index::{Condition, Entry, Index, Place, Record};
 use self::packs::{PACKS, Packs};
 pub(crate) use self::scan::Scan;
+pub(crate) use self::space::Limits;
 use self::space::{Capacity, Purpose};
 use crate::codec::checksum;
 use crate::codec::shard::Head;
 use crate::env::disk::{Disk, DiskFile, is_damage, is_full};
-use crate::env::{knob, sometimes};
+use crate::env::{is_small, sometimes};
 use crate::server::metrics;
 use crate::types::limits::BLOCK;
 use crate::types::{ClusterId, ShardHash, StripeId};
@@ -63,8 +64,6 @@ use crate::wire::scan::ScanStage;
 use crate::wire::servers::Usage;
 use crate::wire::shards::{Refusal, ShardId, Verdict};
 
-/// Longer images get a file of their own.
-const PACKED_BYTES_MAX: usize = 256 << 10;
 /// The number of checksum tables that are cached, so that a small read needs only one disk access.
 /// A table is at most 8 KiB.
 const TABLES_MAX: usize = 8192;
@@ -139,7 +138,7 @@ impl Store {
         cluster: ClusterId,
         capacity: Option<u64>,
     ) -> Result<Self, OpenError> {
-        let (store, scan) = Self::start(disk, cluster, capacity)?;
+        let (store, scan) = Self::start(disk, cluster, Limits { capacity, fast_packs: None })?;
         scan.map_or(Ok(()), |scan| scan.finish(&store))?;
         Ok(store)
     }
@@ -148,7 +147,7 @@ impl Store {
     pub(crate) fn start(
         disk: Arc<dyn Disk>,
         cluster: ClusterId,
-        capacity: Option<u64>,
+        limits: Limits,
     ) -> Result<(Self, Option<Scan>), OpenError> {
         let identity = Identity::read(&*disk)?;
         check_owner(&*disk, cluster, identity)?;
@@ -179,7 +178,7 @@ impl Store {
             index: RwLock::default(),
             scan_stage: RwLock::new(Some(ScanStage::Packs)),
             claims: Claims::default(),
-            capacity: Capacity::new(capacity),
+            capacity: Capacity::new(limits),
             tables: Cache::new(TABLES_MAX),
             lost: Mutex::default(),
             damaged: AtomicU64::new(0),
@@ -308,8 +307,14 @@ impl Store {
             Some(entry) if entry.condition == Condition::Deleting => return Err(Refusal::Disk),
             _ => {}
         }
-        let used_bytes = self.index.read().used_bytes();
-        let reserved = self.capacity.reserve(&*self.disk, used_bytes, image.len() as u64, purpose);
+        let (used_bytes, bytes) = (self.amount().1, image.len() as u64);
+        if purpose == Purpose::New
+            && is_small(bytes)
+            && self.packs_usage().is_some_and(|packs| packs.free_bytes() < bytes)
+        {
+            return Err(Refusal::Full);
+        }
+        let reserved = self.capacity.reserve(&*self.disk, used_bytes, bytes, purpose);
         let _reservation = reserved.map_err(|e| failed("measured", &e))?.ok_or(Refusal::Full)?;
         let place = self.write(id, image)?;
         let entry = Entry {
@@ -617,6 +622,12 @@ impl Store {
         Ok(Usage { used_bytes, capacity_bytes })
     }
 
+    /// Returns the bytes of the packed shards and their limit, if this is a fast server.
+    pub(crate) fn packs_usage(&self) -> Option<Usage> {
+        let capacity_bytes = self.capacity.limits.fast_packs?;
+        Some(Usage { used_bytes: self.index.read().packed_bytes(), capacity_bytes })
+    }
+
     /// Returns the shards that were found damaged since the last call.
     pub fn take_lost(&self) -> Vec<ShardId> {
         std::mem::take(&mut self.lost.lock())
@@ -657,7 +668,7 @@ impl Store {
     }
 
     fn write(&self, id: ShardId, image: &[u8]) -> Result<Place, Refusal> {
-        let written = if image.len() <= knob(PACKED_BYTES_MAX, 12 << 10) {
+        let written = if is_small(image.len() as u64) {
             self.packs.append(image).map(Place::Pack)
         } else {
             let preallocate = |file: &dyn DiskFile| {

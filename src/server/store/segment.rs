@@ -133,7 +133,8 @@ pub(in crate::server) fn scan(file: &dyn DiskFile, deep: bool) -> io::Result<Con
     let deep = deep || !contents.is_sealed;
     let mut blocks = Blocks::new(file, end);
     let mut at = 0;
-    while at < end {
+    while let Some(next) = blocks.skip_hole(at) {
+        at = next;
         let Some(bytes) = blocks.at(at)? else {
             contents.add_debris(at);
             at += block;
@@ -141,7 +142,7 @@ pub(in crate::server) fn scan(file: &dyn DiskFile, deep: bool) -> io::Result<Con
         };
         match Header::parse(&bytes) {
             Ok(header) if at + u64::from(header.image_bytes()) <= end => {
-                let state = match examine(file, at, &header, deep) {
+                let state = match examine(&blocks, at, &header, deep) {
                     Err(error) if is_damage(&error) => ImageState::BadHead(BadShard::Unreadable),
                     state => state?,
                 };
@@ -167,7 +168,7 @@ pub(in crate::server) fn scan(file: &dyn DiskFile, deep: bool) -> io::Result<Con
     Ok(contents)
 }
 
-fn examine(file: &dyn DiskFile, at: u64, header: &Header, deep: bool) -> io::Result<ImageState> {
+fn examine(file: &Blocks<'_>, at: u64, header: &Header, deep: bool) -> io::Result<ImageState> {
     if header.dead {
         return Ok(ImageState::Dead);
     }
@@ -202,13 +203,33 @@ struct Blocks<'a> {
     end: u64,
     from: u64,
     window: Bytes,
+    /// Where the next hole begins. Deleted images are holes, and may be most of a segment.
+    hole: u64,
 }
 
 impl<'a> Blocks<'a> {
     fn new(file: &'a dyn DiskFile, end: u64) -> Self {
-        let window = Bytes::new();
-        let from = 0;
-        Self { file, end, from, window }
+        Self { file, end, from: 0, window: Bytes::new(), hole: 0 }
+    }
+
+    /// Returns the first block from `at` on that is not in a hole.
+    fn skip_hole(&mut self, mut at: u64) -> Option<u64> {
+        let block = u64::from(BLOCK);
+        if (self.hole..self.end).contains(&at) {
+            let data = self.file.next_data(at);
+            at = data.start.min(self.end) / block * block;
+            self.hole = data.end.min(self.end).next_multiple_of(block).max(at + block);
+        }
+        (at < self.end).then_some(at)
+    }
+
+    /// Reads bytes at or after the current block, from the read-ahead if it has them.
+    fn read(&self, at: u64, length: usize) -> io::Result<Bytes> {
+        let start = (at - self.from) as usize;
+        match start + length <= self.window.len() {
+            true => Ok(self.window.slice(start..start + length)),
+            false => self.file.read(at, length),
+        }
     }
 
     /// Returns the block at offset `at`, or `None` if the disk can no longer read it.
@@ -216,7 +237,7 @@ impl<'a> Blocks<'a> {
         let block = u64::from(BLOCK);
         if at < self.from || at + block > self.from + self.window.len() as u64 {
             let read = |length: u64| self.file.read(at, length as usize);
-            let window = match read(WINDOW.min(self.end - at)) {
+            let window = match read(WINDOW.min(self.hole - at)) {
                 Err(error) if is_damage(&error) => read(block),
                 window => window,
             };

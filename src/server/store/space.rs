@@ -32,6 +32,18 @@ const MARGIN_PART: u64 = 4;
 /// disk together have less in flight.
 const PLENTY_BYTES: u64 = 1 << 30;
 
+/// A fast server keeps one in this many bytes free, for the monitor and other programs.
+const FAST_RESERVE_SHARE: u64 = 5;
+
+/// The configured limits on a server's space, in bytes.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Limits {
+    /// For all shards. With `None`, only the disk's size is a limit.
+    pub(crate) capacity: Option<u64>,
+    /// For packed shards, which each start must read. A server is fast if it has this limit.
+    pub(crate) fast_packs: Option<u64>,
+}
+
 /// The reason for storing a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
@@ -43,8 +55,7 @@ pub(super) enum Purpose {
 
 /// Tracks the available space on a disk.
 pub(super) struct Capacity {
-    /// The configured limit on the total bytes of shards, if any.
-    capacity: Option<u64>,
+    pub(super) limits: Limits,
     in_flight: AtomicU64,
     /// Lets only one thread at a time allocate space and check how much is left.
     preallocating: Mutex<()>,
@@ -57,8 +68,8 @@ pub(super) struct Reservation<'a> {
 }
 
 impl Capacity {
-    pub(super) fn new(capacity: Option<u64>) -> Self {
-        Self { capacity, in_flight: AtomicU64::new(0), preallocating: Mutex::default() }
+    pub(super) fn new(limits: Limits) -> Self {
+        Self { limits, in_flight: AtomicU64::new(0), preallocating: Mutex::default() }
     }
 
     /// Reserves `bytes`, or returns `None` if they do not fit. `used_bytes` is the total size of
@@ -110,9 +121,17 @@ impl Capacity {
         sharers: u64,
     ) -> io::Result<u64> {
         let space = disk.space()?;
-        let free = space.free_bytes.saturating_sub(kept_bytes(space));
-        let possible = used_bytes + free / sharers.max(1);
-        Ok(possible.min(self.capacity.unwrap_or(u64::MAX)))
+        let possible = match self.limits.fast_packs {
+            None => {
+                used_bytes + space.free_bytes.saturating_sub(kept_bytes(space)) / sharers.max(1)
+            }
+            // When other programs grow, this falls even below the usage, and shards move down.
+            Some(_) => {
+                let kept = kept_bytes(space).max(space.total_bytes / FAST_RESERVE_SHARE);
+                (used_bytes + space.free_bytes).saturating_sub(kept)
+            }
+        };
+        Ok(possible.min(self.limits.capacity.unwrap_or(u64::MAX)))
     }
 }
 
@@ -142,7 +161,7 @@ mod tests {
         let file = |path: &str| disk.create(path, Access::Direct).unwrap();
         let last = kept_bytes(disk.space().unwrap()) + IMAGE + 1;
         file("filler").preallocate(disk.space().unwrap().free_bytes - last).unwrap();
-        let servers: Vec<Capacity> = (0..4).map(|_| Capacity::new(None)).collect();
+        let servers: Vec<Capacity> = (0..4).map(|_| Capacity::new(Limits::default())).collect();
         // Each server sees enough free space, because none has written anything yet.
         let takes = |capacity: &Capacity| {
             capacity.reserve(&disk, 0, IMAGE, Purpose::Healing).unwrap().is_some()

@@ -64,12 +64,14 @@ pub(crate) async fn change(
 fn why_draining_waits(status: &Status, names: &[String]) -> Option<String> {
     let serves = |server: &&ServerStatus| {
         let takes_data = server.duty == ServerDuty::Serve && server.state == ServerState::Up;
-        takes_data && !server.is_lent() && !names.contains(&server.name)
+        takes_data && server.storage_class().is_main() && !names.contains(&server.name)
     };
     let others = status.servers.iter().filter(serves).map(|server| server.domain.as_str());
     let others = others.collect::<BTreeSet<_>>().len();
     let width = Width { data: status.width.data, parity: status.width.parity };
-    (others < width.total()).then(|| {
+    // Stripes on fast servers are no wider than the main servers allow.
+    let are_fast = status.servers.iter().all(|it| it.is_fast() || !names.contains(&it.name));
+    (others < width.total() && !are_fast).then(|| {
         format!(
             "a stripe of {width} is on {} machines, and without {} only {others} can take data: some of it stays there until one is added (`okapifs join`)",
             width.total(),

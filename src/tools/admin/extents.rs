@@ -54,6 +54,9 @@ pub(crate) fn server_text(placement: &PlacementMap, id: ServerId) -> String {
     let server = placement.servers.iter().find(|server| server.id == id);
     server.map_or_else(
         || format!("server {id}"),
-        |server| format!("server {id} ({}, {})", server.domain, server.address),
+        |server| {
+            let fast = if server.is_fast() { ", fast" } else { "" };
+            format!("server {id} ({}, {}{fast})", server.domain, server.address)
+        },
     )
 }

@@ -10,6 +10,7 @@ use crate::wire::admin::{
 use crate::wire::lending::Away;
 use crate::wire::machines::Machine;
 use crate::wire::scan::ScanProgress;
+use crate::wire::servers::Usage;
 
 /// Says how many more failures the cluster survives, counting data and monitors. Without an outlook
 /// it falls back on the stripe counts. `unprotected` lists the volumes without parity.
@@ -101,7 +102,7 @@ pub(crate) fn rise(status: &Status) -> Option<String> {
     Some(format!("level {} waits for an upgrade of: {}", rise.to, rise.waits_for.join(", ")))
 }
 
-/// Describes absent servers and background work, one line each.
+/// Describes absent servers, fast servers and background work, one line each.
 pub(crate) fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
     let mut lines: Vec<String> =
         outlook.iter().flat_map(|outlook| &outlook.away).map(away).collect();
@@ -114,9 +115,42 @@ pub(crate) fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
     {
         lines.push("writes to some volumes wait until more servers are back".to_owned());
     }
+    lines.extend(fast_servers(status));
     lines.extend(scans(status));
     lines.extend(status.rebuild.iter().map(rebuilding).chain(status.balance.iter().map(balancing)));
     lines
+}
+
+/// Says how full the fast servers are, and why they take no writes of the root volume, if so.
+fn fast_servers(status: &Status) -> Option<String> {
+    let fast = || status.servers.iter().filter(|server| server.is_fast());
+    let used = print::bytes(fast().map(|server| server.used_bytes).reduce(u64::saturating_add)?);
+    let capacity = print::bytes(fast().map(|server| server.capacity_bytes).sum());
+    let needed = usize::from(status.width.parity) + 1;
+    let lacks = |counts: &dyn Fn(&ServerStatus) -> bool| {
+        let servers = status.servers.iter().filter(|server| counts(server));
+        BTreeSet::from_iter(servers.map(|server| &server.domain)).len() < needed
+    };
+    let serves = |it: &ServerStatus| it.is_in_service() && it.weight.0 > 0 && it.trouble.is_none();
+    let has_room = |it: &ServerStatus| {
+        serves(it)
+            && Usage { used_bytes: it.used_bytes, capacity_bytes: it.capacity_bytes }.room_bytes()
+                > 0
+    };
+    let lacking = if lacks(&ServerStatus::is_fast) {
+        "one: run `okapifs server add --fast` on more"
+    } else if lacks(&|it| it.is_fast() && serves(it)) {
+        "one in service"
+    } else if lacks(&|it| it.storage_class().is_main() && has_room(it)) {
+        "a main server with free space"
+    } else if lacks(&|it| it.is_fast() && has_room(it)) {
+        "one with free space; a fifth of each filesystem stays free"
+    } else {
+        return Some(format!("fast servers: {used} of {capacity} used"));
+    };
+    Some(format!(
+        "fast servers: {used} of {capacity} used; they get no new data, because fewer than {needed} machines have {lacking}"
+    ))
 }
 
 /// Describes the progress of each server that is scanning its disk, one line each.

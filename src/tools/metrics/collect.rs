@@ -120,6 +120,11 @@ async fn of_cluster(node: &Path) -> anyhow::Result<String> {
         servers().map(|(label, server)| (label, u8::from(server.state == ServerState::Up))),
     );
     page.gauges(
+        "server_fast",
+        "1 for a fast server, whose capacity is not free space.",
+        servers().map(|(label, server)| (label, u8::from(server.is_fast()))),
+    );
+    page.gauges(
         "server_used_bytes",
         "Space used by the server's shards.",
         servers().map(|(label, server)| (label, server.used_bytes)),

@@ -10,3 +10,4 @@ pub(in crate::client) mod placement;
 pub(crate) mod replay;
 pub(in crate::client) mod run_buffer;
 pub(in crate::client) mod stripe_write;
+pub(crate) mod tier;

@@ -34,6 +34,13 @@ pub(crate) enum Choice {
     Full,
 }
 
+impl Choice {
+    pub(crate) fn placed(self) -> Option<(Width, Vec<ServerId>)> {
+        let Self::Place(width, servers) = self else { return None };
+        Some((width, servers))
+    }
+}
+
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Without {
     pub(crate) avoided: Vec<ServerId>,
@@ -74,6 +81,23 @@ pub(crate) fn choose(
         Some(_) => wait(usable.len()),
         None => Choice::Full,
     }
+}
+
+/// Like [`choose`], on fast servers. The stripe is no wider than the main servers allow, so that
+/// each shard has somewhere to move. Returns `None` unless it gets the volume's full parity.
+pub(crate) fn choose_fast(
+    map: &PlacementMap,
+    volume: &VolumeEntry,
+    Without { avoided, full }: &Without,
+    stripe: StripeId,
+    length: u32,
+) -> Option<(Width, Vec<ServerId>)> {
+    let has_room = |server: &ServerEntry| server.takes_data() && !full.contains(&server.id);
+    let fast = domains(map, |it| it.is_fast() && has_room(it) && !avoided.contains(&it.id));
+    let main = domains(map, |server| server.class.is_main() && has_room(server));
+    let width = volume.stripe_width(fast.len().min(main.len()), length)?;
+    let is_allowed = volume.class == StorageClass::NONE && width.parity == volume.width.parity;
+    is_allowed.then(|| (width, pick(&fast, width.total(), stripe)))
 }
 
 /// Returns the servers that had no space for a copy of `length` bytes when the map was made.

@@ -66,8 +66,8 @@ pub(crate) use exposure::{Exposure, Figures, StripeWalk};
 pub use lacking::{Lost, still_lost};
 pub(crate) use map::has_piece;
 pub(crate) use outage::{LostShards, Outage, ShardSet};
-pub(crate) use rebuild::stale_copies;
 pub use rebuild::{Absences, Impaired, Walk, crowded, held_by, impaired, moves, stripe};
+pub(crate) use rebuild::{oldest_on, stale_copies};
 pub use risk::{losses, stripes_status, to_spare};
 pub(crate) use shards::{
     Comparison, bytes_to_delete, compare, is_placed_on, next_stripe, ordered_by, shard_bytes,

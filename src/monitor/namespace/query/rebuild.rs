@@ -84,6 +84,30 @@ pub fn impaired(
     Ok((found, None))
 }
 
+/// Like [`impaired`], for the shards on one server whose stripes are wanted. Stripe IDs are roughly
+/// in order of age.
+pub(crate) fn oldest_on(
+    read: &dyn Read,
+    server: ServerId,
+    walk: Walk,
+    is_wanted: impl Fn(&StripeRecord) -> bool,
+) -> Result<(Vec<Impaired>, Option<StripeId>), StoreError> {
+    let mut found = Vec::new();
+    for (looked_at, next) in scan(read, &keys::shards_from(server, walk.from)).enumerate() {
+        let ((_, stripe), record) = next?;
+        let shard = ShardId { stripe, index: record.index };
+        if found.len() >= walk.found_max || looked_at >= walk.looked_at_max {
+            return Ok((found, Some(shard.stripe)));
+        }
+        if let Some(stripe) =
+            get(read, &keys::stripe(shard.stripe))?.filter(|it| is_wanted(&it.record))
+        {
+            found.push(Impaired::new(read, stripe, vec![shard], Vec::new())?);
+        }
+    }
+    Ok((found, None))
+}
+
 impl Impaired {
     fn new(
         read: &dyn Read,

@@ -280,6 +280,8 @@ fn gives_back(request: &Call) -> bool {
         | Call::LocksLookedAt { .. }
         | Call::Register(_)
         | Call::Heartbeat(_)
+        | Call::RegisterFast(_)
+        | Call::FastHeartbeat { .. }
         | Call::AgentHeartbeat(_)
         | Call::NodeHeartbeat(_)
         | Call::AgentReport(_)

@@ -104,7 +104,7 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
             None => drop(uncertain.insert(machine)),
         }
         let room = state.servers.usage(*id).room_bytes();
-        if is_heard && room < FULL_BYTES {
+        if is_heard && room < FULL_BYTES && server.class != StorageClass::FAST {
             others.push(now(
                 &server.name,
                 (EventKind::DiskFull, "its disk is full: it gets no new data"),

@@ -114,8 +114,12 @@ impl Leadership {
             Request::SessionsOfNode { node } => self.sessions_of_node(caller, &node).await,
             Request::EvictDead { session, node } => self.evict_dead(caller, session, &node).await,
             Request::Compaction => self.find_compaction(caller).await,
-            Request::Register(register) => self.register(caller, register).await,
-            Request::Heartbeat(heartbeat) => self.heartbeat(caller, heartbeat).await,
+            Request::Register(register) => self.register(caller, register, false).await,
+            Request::RegisterFast(register) => self.register(caller, register, true).await,
+            Request::Heartbeat(heartbeat) => self.heartbeat(caller, heartbeat, None).await,
+            Request::FastHeartbeat { heartbeat, packs } => {
+                self.heartbeat(caller, heartbeat, Some(packs)).await
+            }
             Request::Inventory(inventory) => self.inventory(caller, inventory).await,
             Request::Backup(ask) => self.back_up(caller, ask).await,
             Request::Admin(request) => {
@@ -179,6 +183,8 @@ fn authorize(role: Role, request: &Request) -> Result<(), Refusal> {
     let allowed = match request {
         Request::Register(_)
         | Request::Heartbeat(_)
+        | Request::RegisterFast(_)
+        | Request::FastHeartbeat { .. }
         | Request::Inventory(_)
         | Request::Lending(_)
         | Request::Describe { .. }

@@ -22,7 +22,7 @@ fn cached_disk() -> SimDisk {
 }
 
 fn start(disk: &SimDisk) -> (Store, Option<Scan>) {
-    Store::start(Arc::new(disk.clone()), CLUSTER, None).unwrap()
+    Store::start(Arc::new(disk.clone()), CLUSTER, Default::default()).unwrap()
 }
 
 /// Runs the scan until it has reached a stage.
@@ -289,7 +289,7 @@ fn after_a_failed_scan_a_start_waits_for_the_whole_scan() {
     disk.break_inode(&path(7), libc::EACCES);
     let (store, scan) = start(&disk);
     scan.unwrap().finish(&store).unwrap_err();
-    assert!(Store::start(Arc::new(disk.clone()), CLUSTER, None).is_err());
+    assert!(Store::start(Arc::new(disk.clone()), CLUSTER, Default::default()).is_err());
     disk.mend();
     assert!(start(&disk).1.is_none());
     assert!(start(&disk).1.is_some(), "the failure is forgotten");

@@ -36,7 +36,8 @@ impl Client<'_> {
         stripe.add(&file, &mut file.state.lock());
         let frozen = Arc::new(stripe.finish(true).unwrap());
         let (pieces, placer) = (frozen.pieces(), &self.fs.flusher.placer);
-        let placed = placer.place(frozen.volume, &frozen.payload, &pieces).await.unwrap();
+        let placed =
+            placer.place(frozen.volume, frozen.tier, &frozen.payload, &pieces).await.unwrap();
         Ready { frozen, placed, pieces, md5s: BTreeMap::new() }
     }
 

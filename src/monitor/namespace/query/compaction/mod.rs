@@ -144,6 +144,8 @@ struct Bad {
     length: u32,
     bytes: u64,
     references: u32,
+    /// All its shards are on fast servers. It stays there only if it is merged with its like.
+    is_fast: bool,
     /// Whether to open its windows.
     is_scattered: bool,
     /// The parity of the volume's new stripes, if missing servers reduce it.
@@ -236,6 +238,13 @@ fn examine(stripe: &Stripe, outlook: &Outlook, scope: &Scope, key: Option<OpSeq>
         }
     };
     let is_misplaced = stripe.record.shards.iter().any(is_foreign);
+    let is_fast = |place: &ShardPlace| {
+        volume.class == StorageClass::NONE
+            && outlook.classes.get(&place.server) == Some(&StorageClass::FAST)
+    };
+    // A stripe with a fast shard is widened after it has moved down.
+    let is_misshapen =
+        (is_misplaced || (now != is && is_better)) && !stripe.record.shards.iter().any(is_fast);
     // Long extents of other files can hide short ones in a stripe's sums. There are few changed
     // stripes, so their references are read in any case.
     let is_scattered = (may_be_fragmented(parts, bytes) || (scope.changed.is_some() && parts > 0))
@@ -256,7 +265,7 @@ fn examine(stripe: &Stripe, outlook: &Outlook, scope: &Scope, key: Option<OpSeq>
         // The rest of a worn stripe may still fit on nearly full servers, and frees space there.
         let with_full = volume.stripe_width(*scope.writable.get(&volume.class)?, length)?;
         (is_worn && with_full.parity >= parity_min).then_some(Why::Worn)?
-    } else if is_misplaced || (now != is && is_better) {
+    } else if is_misshapen {
         Why::Misshapen
     } else if stripe.record.codec.seal().map(|seal| seal.key.birth) != key {
         Why::OldKey
@@ -276,6 +285,7 @@ fn examine(stripe: &Stripe, outlook: &Outlook, scope: &Scope, key: Option<OpSeq>
         length,
         bytes,
         references,
+        is_fast: stripe.record.shards.iter().all(is_fast),
         is_scattered,
         reduced_parity: (now.parity < at_best.parity).then_some(now.parity),
     })
@@ -335,7 +345,8 @@ fn choose(
             }
         }
     }
-    if let Some(first) = batch.first() {
+    if let Some(&first) = batch.first() {
+        batch.retain(|one| one.is_fast == first.is_fast);
         let (volume, is_urgent) = (first.volume, outlook.only_at_risk || outlook.is_short);
         let extents = empty(read, outlook, volume, &batch)?;
         return Ok((Some(Work { volume, extents, is_urgent }), start));
@@ -353,10 +364,10 @@ fn choose(
 /// Returns small stripes of one volume and of similar length, if there are enough. The merged
 /// stripe is then much longer, so each byte is moved only a few times for this reason.
 fn company(bad: &[Bad]) -> Vec<&Bad> {
-    let mut groups: BTreeMap<(VolumeId, u32), Vec<&Bad>> = BTreeMap::new();
+    let mut groups: BTreeMap<(VolumeId, bool, u32), Vec<&Bad>> = BTreeMap::new();
     for one in bad.iter().filter(|one| one.why == Why::Small) {
         let magnitude = one.length.div_ceil(BLOCK).ilog2() / 2;
-        groups.entry((one.volume, magnitude)).or_default().push(one);
+        groups.entry((one.volume, one.is_fast, magnitude)).or_default().push(one);
     }
     groups.into_values().find(|group| group.len() >= knob(COMPANY, 4)).unwrap_or_default()
 }

@@ -207,6 +207,8 @@ impl Leadership {
                 | Request::Reattach { .. }
                 | Request::Register(_)
                 | Request::Heartbeat(_)
+                | Request::RegisterFast(_)
+                | Request::FastHeartbeat { .. }
                 | Request::Backup(_)
                 | Request::Admin(_)
                 | Request::AdminOnce { .. }

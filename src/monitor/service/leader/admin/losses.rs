@@ -172,6 +172,12 @@ impl Leadership {
                 "{name} keeps its class: only `okapifs lend` adds and removes servers of the class lent"
             )));
         }
+        let is_fast = self.state.lock().servers.placement().is_fast(server);
+        if changes.class.is_some_and(|new| is_fast || new == StorageClass::FAST) {
+            return Err(Refusal::Malformed(format!(
+                "{name} keeps its class: to convert a fast server, add another server beside it, and drain this one"
+            )));
+        }
         if let Some(why) = self.objection_to(origin, server, &name, changes).await? {
             return Err(Refusal::Malformed(why));
         }

@@ -10,6 +10,7 @@
 //! delete its copy if it comes back.
 //!
 //! Rebalancing moves shards in the same way, when there is nothing else to do (`state::rebuild`).
+//! So does a fast server that is getting full.
 //!
 //! Only the moves are part of the replicated state, because any leader can find the missing shards
 //! again.
@@ -18,8 +19,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::env::sometimes;
 use crate::monitor::counted::View;
-use crate::monitor::namespace::command::Action;
+use crate::monitor::namespace::command::{Action, ShardMove};
 use crate::monitor::namespace::query::{self, Absences, Impaired};
 use crate::monitor::service::leader::state::rebuild::Look;
 use crate::monitor::service::leader::{Leadership, State};
@@ -75,6 +77,7 @@ impl Leadership {
             state.rebuild.abandon(&state.servers.hosts())
         };
         self.end_moves(abandoned).await?;
+        self.move_down().await?;
         let Some(look) = self.next_look().await? else { return Ok(()) };
         let walk = look.clone();
         let found = self
@@ -95,6 +98,32 @@ impl Leadership {
             state.rebuild.avoid(stale);
             state.rebuild.found(&look, found, &hosts, now)
         };
+        self.begin_moves(moves).await
+    }
+
+    /// Orders the oldest shards of a fast server that is too full to move to main servers.
+    async fn move_down(&self) -> Result<(), Refusal> {
+        let search = {
+            let State { servers, rebuild, .. } = &mut *self.state.lock();
+            rebuild.next_descent(&servers.hosts(), servers.losses(), self.clock.monotonic())
+        };
+        let Some(search) = search else { return Ok(()) };
+        let found = self.on_snapshot(move |read| {
+            query::oldest_on(read, search.server, search.walk, |stripe| search.wants(stripe))
+        });
+        let (found, stale) = self.with_stale_copies(found.await?).await?;
+        let moves = {
+            let State { servers, rebuild, .. } = &mut *self.state.lock();
+            rebuild.avoid(stale);
+            rebuild.descend(search.server, found, &servers.hosts(), self.clock.monotonic())
+        };
+        if !moves.is_empty() {
+            sometimes!("shards move down");
+        }
+        self.begin_moves(moves).await
+    }
+
+    async fn begin_moves(&self, moves: Vec<ShardMove>) -> Result<(), Refusal> {
         if moves.is_empty() {
             return Ok(());
         }

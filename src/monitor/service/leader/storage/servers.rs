@@ -13,7 +13,7 @@ use crate::wire::lending;
 use crate::wire::metadata::{Refusal, Response};
 use crate::wire::servers::{
     Compared, Description, Heartbeat, HeartbeatReply, Inventory, Register, Registered, Restores,
-    Witnessed,
+    Usage, Witnessed,
 };
 use crate::wire::shards::ShardId;
 
@@ -25,9 +25,13 @@ impl Leadership {
         &self,
         caller: &Origin,
         mut register: Register,
+        is_fast: bool,
     ) -> Result<Response, Refusal> {
         let name = caller.identity().name.clone();
         if name.starts_with(lending::PREFIX) {
+            if is_fast {
+                return Err(Refusal::Forbidden);
+            }
             // Any client may run a lent server, so its claim to have seen a newer state must not
             // end all sessions.
             register.witnessed = Witnessed::default();
@@ -40,7 +44,10 @@ impl Leadership {
         let has_scanned =
             earlier.is_some_and(|(_, it)| it.info.instance.wrapping_add(1) == register.instance);
         let key = TicketKey::generate();
-        let action = Action::RegisterServer { name: name.clone(), register, key };
+        let action = match is_fast {
+            true => Action::RegisterFastServer { name: name.clone(), register, key },
+            false => Action::RegisterServer { name: name.clone(), register, key },
+        };
         let before = query::op_seq(&*self.store)?;
         let (server, epoch, key) = match self.submit(action).await? {
             Outcome::Server { server, epoch, key } => (server, epoch, key),
@@ -76,6 +83,7 @@ impl Leadership {
         &self,
         caller: &Origin,
         heartbeat: Heartbeat,
+        packs: Option<Usage>,
     ) -> Result<Response, Refusal> {
         let Heartbeat {
             server, epoch, usage, trouble, reaped, lost, mut restored, unrestored, ..
@@ -92,6 +100,9 @@ impl Leadership {
             let known = state.servers.heartbeat(server, epoch, usage, &lost, now);
             if known.is_some() {
                 state.servers.troubled(server, trouble);
+                if let Some(packs) = packs {
+                    state.rebuild.descent.heard(server, packs, &reaped);
+                }
                 allow_deleting = state.servers.says_deletes(server, heartbeat.deletes);
                 state.servers.reported(server, heartbeat.scrub, heartbeat.serves_clients);
                 state.registered_on(caller, (server, epoch));

@@ -20,7 +20,8 @@ pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
     if !recovery.is_open {
         let why = format!(
             "the cluster is read-only until most servers follow the recovery, and still waits for {}: start their machines. A reinstalled machine, or any machine if the recovery made a new certificate authority, needs `okapifs join HOST TOKEN [--disk DIR]`. Only if their data disks are lost too, run `okapifs recover --lost NAME`",
-            named(&|server| recovery.awaited.contains(&server.status.id))
+            named(&|server| recovery.awaited.contains(&server.status.id)
+                && server.status.storage_class().is_main())
         );
         return vec![Reason::new(Health::Error, "recovery-waits", why)];
     }

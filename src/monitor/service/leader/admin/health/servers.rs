@@ -49,7 +49,9 @@ pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason>
                 ),
             );
         }
-        if let Some((kind, text)) = fullness(&server.status).filter(|_| is_up) {
+        if let Some((kind, text)) =
+            fullness(&server.status).filter(|_| is_up && !server.status.is_fast())
+        {
             warn(kind, text);
         }
     }

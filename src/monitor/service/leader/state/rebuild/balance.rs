@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use super::ROOM_KEPT;
 use crate::monitor::service::leader::state::servers::Host;
-use crate::types::{ServerId, StorageClass, Weight};
+use crate::types::{ServerId, Weight};
 use crate::wire::servers::Usage;
 
 /// The fill level of a completely full server.
@@ -54,8 +54,8 @@ impl Balance {
         // A server that deletes nothing never gets emptier, and would be chosen as a source
         // forever.
         let levels = hosts.iter().filter(|host| host.takes_data && host.deletes);
-        // Lent servers come and go by the hour.
-        let levels = levels.filter(|host| host.entry.class != StorageClass::LENT);
+        // Lent servers come and go by the hour, and data never moves to a fast server.
+        let levels = levels.filter(|host| host.entry.class.is_main());
         let levels = levels.map(|host| (host.entry.id, Level::of(host)));
         self.servers = levels.filter(|(_, level)| level.due_bytes() > 0).collect();
         let is_uneven = self.spread() > if self.is_unfinished { NEAR } else { UNEVEN };

@@ -1,8 +1,9 @@
 //! Plans which lost shards are rebuilt, where and when, and which shards move from full servers to
-//! emptier ones.
+//! emptier ones, or from fast servers down to main servers.
 
 mod balance;
 mod crowds;
+mod descent;
 mod plan;
 mod stalls;
 #[cfg(test)]
@@ -13,6 +14,12 @@ pub(crate) use self::stalls::Stall;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{ShardIndex, StripeRecord};
 
+/// The maximum number of orders sent to a server at a time, and pending per server on average.
+const ORDERS_EACH: usize = 256;
+/// The limit on the bytes of shards in pending orders, per server on average.
+const BYTES_EACH: u64 = 128 << 20;
+/// The maximum number of stripes that one step of a walk examines.
+const LOOKED_AT_MAX: usize = 20_000;
 /// The free space that a destination server must keep, because several shards may arrive at once.
 const ROOM_KEPT: u64 = 2 * STRIPE_BYTES_MAX as u64;
 

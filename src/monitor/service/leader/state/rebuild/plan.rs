@@ -19,6 +19,8 @@
 //! ones ([`balance`](super::balance)). That work is optional, so it waits until there is nothing
 //! else to do and all servers are up. It uses only a small share of the orders, so that it does not
 //! delay the rebuild after a new loss.
+//!
+//! Shards move down from fast servers beside the passes ([`descent`]).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -26,26 +28,21 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::ROOM_KEPT;
 use super::balance::Balance;
 use super::crowds::{Crowds, Domains};
+use super::descent::{self, Descent, Search};
 use super::stalls::{Stall, Stalls};
+use super::{BYTES_EACH, LOOKED_AT_MAX, ORDERS_EACH, ROOM_KEPT};
 use crate::monitor::namespace::command::ShardMove;
 use crate::monitor::namespace::query::{Absences, Impaired, Walk};
 use crate::monitor::service::leader::state::servers::Host;
-use crate::types::{ServerEntry, ServerId, ServerState, StorageClass, StripeId, StripeRecord};
+use crate::types::{ServerEntry, ServerId, ServerState, StripeId, StripeRecord};
 use crate::wire::admin::BalanceStatus;
 use crate::wire::servers::Restore;
 use crate::wire::shards::ShardId;
 
-/// The maximum number of orders sent to a server at a time, and pending per server on average.
-const ORDERS_EACH: usize = 256;
-/// The limit on the bytes of shards in pending orders, per server on average.
-const BYTES_EACH: u64 = 128 << 20;
-/// For rebalancing, both limits are divided by this.
+/// For rebalancing, the limits on the orders are divided by this.
 const UNEVEN_PART: usize = 4;
-/// The maximum number of stripes that one step of a walk examines.
-const LOOKED_AT_MAX: usize = 20_000;
 /// The maximum number of stripes that one step of a walk finds. Each of their shards may need a
 /// move, and all the moves go into one command.
 const FOUND_MAX: usize = 256;
@@ -87,6 +84,7 @@ pub(crate) struct Plan {
     /// True while this pass has found no lost shard.
     is_calm: bool,
     balance: Balance,
+    pub(crate) descent: Descent,
     /// The totals of rebuilt shards. `evened` has the totals of rebalanced shards.
     healed: Done,
     evened: Done,
@@ -113,8 +111,7 @@ struct Order {
     to: ServerId,
     /// True if the stripe's record must name a different server afterwards.
     is_move: bool,
-    /// True if the move is only for rebalancing.
-    evens_out: bool,
+    purpose: Purpose,
     bytes: u64,
     restore: Restore,
 }
@@ -181,10 +178,12 @@ impl Turns {
 }
 
 /// The reason for an order.
-#[derive(Clone, Copy, Debug)]
-struct Purpose {
-    urgent: bool,
-    evens_out: bool,
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Purpose {
+    /// The shard is lost, or must leave its server.
+    Healing,
+    Balance,
+    Descent,
 }
 
 /// The totals of completed orders.
@@ -370,12 +369,11 @@ impl Plan {
     fn end(&mut self, hosts: &[Host], now: Duration) {
         self.placeless.before = self.placeless.all;
         let is_expected = |host: &Host| {
-            host.entry.class != StorageClass::LENT
-                && !self.absences.leaving.contains(&host.entry.id)
+            host.entry.class.is_main() && !self.absences.leaving.contains(&host.entry.id)
         };
         let is_calm = self.is_calm
             && self.crowds.is_calm()
-            && self.orders.is_empty()
+            && self.orders.values().all(|order| order.purpose == Purpose::Descent)
             && !hosts.iter().any(|host| host.entry.state != ServerState::Up && is_expected(host));
         let was_on = self.balance.is_on();
         if is_calm && self.balance.begin(hosts, now) {
@@ -411,7 +409,7 @@ impl Plan {
             }
             return None;
         };
-        self.order(impaired, shard, to, Purpose { urgent, evens_out: false })
+        self.order(impaired, shard, to, Purpose::Healing, urgent)
     }
 
     /// Orders a shard to move off an overfull server, if there is a better one. Returns the move.
@@ -431,7 +429,62 @@ impl Plan {
         };
         let bytes = stripe.width.shard_bytes(stripe.length).into();
         let to = self.balance.move_on(server_of(stripe, shard), bytes, may_have)?;
-        self.order(impaired, shard, to, Purpose { urgent: false, evens_out: true })
+        self.order(impaired, shard, to, Purpose::Balance, false)
+    }
+
+    /// Returns the search for shards that should move down now. Only urgent rebuilds come first.
+    pub(crate) fn next_descent(
+        &mut self,
+        hosts: &[Host],
+        losses: u64,
+        now: Duration,
+    ) -> Option<Search> {
+        if self.orders.values().any(|order| order.restore.urgent) {
+            return None;
+        }
+        self.descent.next(hosts, losses, now, |shard| self.orders.contains_key(&shard))
+    }
+
+    /// Like [`Self::found`], for that search. A shard stays in its machine if it can.
+    pub(crate) fn descend(
+        &mut self,
+        from: ServerId,
+        (found, rest): (Vec<Impaired>, Option<StripeId>),
+        hosts: &[Host],
+        now: Duration,
+    ) -> Vec<ShardMove> {
+        let room = |host: &Host| {
+            descent::room_bytes(host)
+                .saturating_sub(self.ordered(|order| order.to == host.entry.id).1)
+        };
+        let mut rooms = Vec::from_iter(hosts.iter().map(|host| (&host.entry, room(host))));
+        let (mut moves, home) = (Vec::new(), domain_of(from, hosts));
+        for impaired @ Impaired { stripe, class, wanted, .. } in &found {
+            let (shard, bytes) = (wanted[0], u64::from(stripe.width.shard_bytes(stripe.length)));
+            // A failed move leaves a copy to delete, and the next walk finds the shard again.
+            let must_wait = self.orders.contains_key(&shard)
+                || self.failed.get(&shard).is_some_and(|until| now < *until)
+                || self.stale.iter().any(|(stale, _)| *stale == shard);
+            if must_wait || !self.descent.wants(from, shard, stripe) {
+                continue;
+            }
+            let taken = self.taken_domains(stripe, shard, hosts);
+            let free = rooms.iter_mut().filter(|(to, room)| {
+                *room >= bytes && class.takes(to.class) && !taken.contains(&to.domain.as_str())
+            });
+            match free
+                .max_by_key(|(to, room)| (Some(to.domain.as_str()) == home, to.weight.of(*room)))
+            {
+                Some((to, room)) => {
+                    *room -= bytes;
+                    self.descent.ordered(from, shard, stripe);
+                    moves.extend(self.order(impaired, shard, to.id, Purpose::Descent, false));
+                }
+                None => self.descent.mark_stuck(from),
+            }
+        }
+        self.descent.advance(from, rest, now);
+        moves
     }
 
     fn order(
@@ -439,7 +492,8 @@ impl Plan {
         impaired: &Impaired,
         shard: ShardId,
         to: ServerId,
-        Purpose { urgent, evens_out }: Purpose,
+        purpose: Purpose,
+        urgent: bool,
     ) -> Option<ShardMove> {
         let stripe = &impaired.stripe;
         let readable = super::indexes(stripe).filter(|index| {
@@ -453,16 +507,16 @@ impl Plan {
         };
         let is_move = server_of(stripe, shard) != to;
         let bytes = stripe.width.shard_bytes(stripe.length).into();
-        self.orders.insert(shard, Order { to, is_move, evens_out, bytes, restore });
+        self.orders.insert(shard, Order { to, is_move, purpose, bytes, restore });
         is_move.then_some(ShardMove { shard, to })
     }
 
     /// Chooses the server on which to rebuild a shard.
     ///
-    /// The shard stays on its server if that is healthy. Otherwise it goes to a healthy server of
-    /// the volume's class, in a domain without another shard of the stripe. Servers with more free
-    /// space are chosen more often. As a last resort, a lost shard stays on its server even if
-    /// another shard is in the same domain.
+    /// The shard stays on its server if that is healthy and not fast. Otherwise it goes to a healthy
+    /// server of the volume's class, in a domain without another shard of the stripe. Servers with
+    /// more free space are chosen more often. As a last resort, a lost shard stays on its server even
+    /// if that is fast, or another shard is in the same domain.
     fn place(
         &self,
         impaired: &Impaired,
@@ -476,7 +530,8 @@ impl Plan {
         let is_well = |host: &&Host| host.takes_data && host.usage.free_bytes() > ROOM_KEPT;
         let can_stay = !self.absences.leaving.contains(&before)
             && hosts.iter().filter(is_well).any(|host| host.entry.id == before);
-        if can_stay && !is_crowded {
+        let is_fast = hosts.iter().any(|host| host.entry.id == before && host.entry.is_fast());
+        if can_stay && !is_crowded && !is_fast {
             return Some(before);
         }
         let taken = self.taken_domains(stripe, shard, hosts);
@@ -555,10 +610,14 @@ impl Plan {
     /// Returns as many of a server's orders as fit in one message, preferring urgent ones. The
     /// result is sorted by shard.
     pub(crate) fn of_server(&self, server: ServerId) -> Vec<Restore> {
-        let orders = self.orders.values().filter(|order| order.to == server);
-        let (mut next, rest): (Vec<&Order>, Vec<&Order>) =
-            orders.partition(|order| order.restore.urgent);
-        next.extend(rest);
+        let mut next = Vec::from_iter(self.orders.values().filter(|order| order.to == server));
+        // Moves from fast servers alternate with the other orders, so that neither kind starves.
+        let mut turns = [0, 0];
+        next.sort_by_cached_key(|order| {
+            let turn = &mut turns[usize::from(order.purpose == Purpose::Descent)];
+            *turn += 1;
+            (!order.restore.urgent, *turn)
+        });
         next.truncate(ORDERS_EACH);
         next.sort_unstable_by_key(|order| order.restore.shard());
         next.into_iter().map(|order| order.restore.clone()).collect()
@@ -575,8 +634,13 @@ impl Plan {
         let mut moves = Vec::new();
         for shard in shards {
             if let Some(order) = self.orders.get(shard).filter(|order| order.to == server) {
-                let done = if order.evens_out { &mut self.evened } else { &mut self.healed };
-                done.note(order.bytes, now);
+                match order.purpose {
+                    Purpose::Healing => self.healed.note(order.bytes, now),
+                    Purpose::Balance => self.evened.note(order.bytes, now),
+                    Purpose::Descent => {
+                        self.descent.copied(server_of(&order.restore.stripe, *shard), *shard, now)
+                    }
+                }
                 self.stalls.clear(server);
                 if order.is_move {
                     moves.push(*shard);
@@ -614,7 +678,7 @@ impl Plan {
                     let (until, pause) = self.damaged.entry(*shard).or_default();
                     *pause = (*pause * 2).clamp(DAMAGED_RETRY_DELAY, DAMAGED_RETRY_DELAY_MAX);
                     *until = now + *pause;
-                } else if !order.evens_out {
+                } else if order.purpose == Purpose::Healing {
                     self.stalls.note(server, Stall::Failure, now);
                 }
                 self.orders.remove(shard);
@@ -629,7 +693,7 @@ impl Plan {
 
     /// Returns the number and total bytes of the lost shards that are being rebuilt.
     pub(crate) fn under_way(&self) -> (u64, u64) {
-        self.ordered(|order| !order.evens_out)
+        self.ordered(|order| order.purpose == Purpose::Healing)
     }
 
     fn ordered(&self, counts: impl Fn(&Order) -> bool) -> (u64, u64) {
@@ -662,7 +726,7 @@ impl Plan {
 
     /// Returns the progress of rebalancing, or `None` if there is nothing to do.
     pub(crate) fn balance_status(&mut self, now: Duration) -> Option<BalanceStatus> {
-        let (count, bytes) = self.ordered(|order| order.evens_out);
+        let (count, bytes) = self.ordered(|order| order.purpose == Purpose::Balance);
         let bytes_left = bytes + self.balance.bytes_left();
         let bytes_per_second = self.evened.pace(now);
         (count > 0 || self.is_balancing()).then(|| BalanceStatus {
@@ -676,10 +740,12 @@ impl Plan {
     /// Returns how many more orders may be given. Non-urgent orders do not count against urgent
     /// ones.
     fn room(&self, hosts: &[Host]) -> usize {
-        let hosts = hosts.iter().filter(|host| host.takes_data).count();
+        let hosts = hosts.iter().filter(|host| host.takes_data && !host.entry.is_fast()).count();
         let part = if matches!(self.pass, Pass::Uneven(_)) { UNEVEN_PART } else { 1 };
         let is_urgent = matches!(self.pass, Pass::Urgent(_));
-        let (count, bytes) = self.ordered(|order| order.restore.urgent || !is_urgent);
+        let (count, bytes) = self.ordered(|order| {
+            order.restore.urgent || !is_urgent && order.purpose != Purpose::Descent
+        });
         let has_room = bytes < BYTES_EACH / part as u64 * hosts as u64;
         let count = usize::try_from(count).expect("few");
         if has_room { (ORDERS_EACH / part * hosts).saturating_sub(count) } else { 0 }

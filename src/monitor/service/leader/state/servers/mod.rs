@@ -598,10 +598,10 @@ impl Servers {
     }
 
     /// Returns the servers that may keep a metadata backup, with their failure domains. These are
-    /// the servers that are neither down nor lent.
+    /// the main servers that are not down. A fast server may share its disk with a monitor.
     pub(crate) fn present(&self) -> impl Iterator<Item = (ServerId, &str)> {
         let present = self.servers.iter().filter(|(_, server)| {
-            server.entry.state != ServerState::Down && server.entry.class != StorageClass::LENT
+            server.entry.state != ServerState::Down && server.entry.class.is_main()
         });
         present.map(|(id, server)| (*id, server.entry.domain.as_str()))
     }

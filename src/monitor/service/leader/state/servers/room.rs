@@ -55,7 +55,15 @@ impl Servers {
         let used_bytes = user_bytes(used, volume.width);
         let free_bytes = user_room(self.rooms_for(volume.room_kind(), &[]), volume);
         let yielding = self.yielding(volume.class).min(used_bytes);
-        Fullness { used_bytes: used_bytes - yielding, free_bytes: free_bytes + yielding }
+        let fast = self
+            .servers
+            .values()
+            .filter(|it| it.entry.is_fast() && volume.class == StorageClass::NONE);
+        let fast_bytes = user_bytes(fast.map(|server| server.usage.used_bytes).sum(), volume.width);
+        Fullness {
+            used_bytes: used_bytes + fast_bytes - yielding,
+            free_bytes: free_bytes + yielding,
+        }
     }
 
     /// Returns the bytes of user data that histories could free for this class.
