@@ -5,7 +5,12 @@
 //! process can then ask for "a newer start than number 5". However many peers ask, exactly one
 //! request restarts the process, and the others find that it is already newer.
 
+use std::collections::BTreeMap;
+
 use bincode::{Decode, Encode};
+
+use super::activity::ProcessState;
+use crate::types::Ino;
 
 /// A call to an agent.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
@@ -28,6 +33,9 @@ pub(crate) enum Request {
     /// Run the notification program once. For administrators. Answered by [`Response::Notified`].
     /// Level 5.
     TestNotification,
+    /// Describe those of these processes that have their inode open. For monitors. Answered by
+    /// [`Response::Holders`]. Level 5.
+    Holders(BTreeMap<u32, Ino>),
 }
 
 /// An agent's reply to a [`Request`].
@@ -41,6 +49,8 @@ pub(crate) enum Response {
     Refused(Refusal),
     /// A sentence about the success or the failure, followed by the program's output. Level 5.
     Notified(Result<String, String>),
+    /// Level 5.
+    Holders(BTreeMap<u32, ProcessState>),
 }
 
 /// The result of a [`Request::Restart`].

@@ -22,6 +22,7 @@ tests![
     top_finds_the_busy_program_and_mounts_report_only_to_viewers,
     watch_prints_each_change_with_its_plain_name,
     touches_wake_a_watcher_and_change_nothing,
+    moved_directories_stay_visible_beside_touches,
     the_commands_say_what_to_upgrade,
 ];
 
@@ -44,6 +45,7 @@ impl Script {
         let mut sh = Command::new("sh");
         sh.args(["-ec", &format!("exec 2>&1; {script}")]).current_dir(dir).stdout(output);
         sh.env("ODD", ODD).env("OKAPIFS", OKAPIFS).env("SCRATCH", cluster.scratch());
+        sh.env("CLUSTER", cluster.root());
         Self { child: sh.process_group(0).spawn().expect("started"), log }
     }
 
@@ -64,7 +66,8 @@ impl Drop for Script {
 
 /// Returns two mounts' paths of the volume `/v`, which encrypts its names.
 fn secret_volume() -> (Cluster, PathBuf, PathBuf) {
-    let (cluster, a, b) = two_mounts();
+    let mut cluster = Cluster::supervised(3, 2, 1);
+    let (a, b) = (cluster.mnt(), cluster.add_mount());
     cluster.save_key();
     cluster.have_done(&["volume", "create", &a.join("v").to_string_lossy(), "--encrypt-names"]);
     (cluster, a.join("v"), b.join("v"))
@@ -99,17 +102,19 @@ fn who_names_the_holder_and_the_waiter_even_if_a_mount_is_stopped() {
     shows(&cluster, &["who", &format!("{link}s")], &["does not exist"]);
     shows(&cluster, &["who", "/"], &["not on an OkapiFS mount"]);
 
+    let renamed = format!(
+        "mkdir d; cd d; exec 8> f; flock 8; mv {0}/d {0}/e; $OKAPIFS --cluster $CLUSTER who f; sleep 600",
+        b.display()
+    );
+    Script::start(&cluster, &a, &renamed).wait_for("/v/e/f");
+
     let daemons = Mount::of(&cluster, &cluster.mount(0));
     daemons.upgrade();
     shows(&cluster, &["who", link], &all);
     let stopped = [daemons.daemon(), cluster.mount_pid(1)];
     stopped.iter().for_each(|pid| send(*pid, libc::SIGSTOP));
-    let output = text(&cluster.okapifs(&["who", link]));
+    shows(&cluster, &["who", link], &["whole volume", "does not answer", &holding, "inode "]);
     stopped.iter().for_each(|pid| send(*pid, libc::SIGCONT));
-    for wanted in ["whole volume", "does not answer", &format!("({})", holder.child.id()), "inode "]
-    {
-        assert!(output.contains(wanted), "{wanted} in {output}");
-    }
 }
 
 fn top_finds_the_busy_program_and_mounts_report_only_to_viewers() {
@@ -173,6 +178,7 @@ fn touches_wake_a_watcher_and_change_nothing() {
     let run = |line: &str| drop(shell(&a, line));
     wakes("d", "", &|| run("rm d/gone"));
     wakes("d/saved", "", &|| run("echo new > d/tmp; mv d/tmp d/saved"));
+    wakes("d/saved", "", &|| run("mv d/saved d/saved~; echo newer > d/saved; rm d/saved~"));
     wakes("d", "link", &|| run("chown -h 5 d/link"));
 
     let feed = Script::start(&cluster, &a, "exec $OKAPIFS watch .");
@@ -201,6 +207,25 @@ fn touches_wake_a_watcher_and_change_nothing() {
     feed.wait_for("changes were missed");
     let read_only = cluster.mount_root_with("ro");
     shows(&cluster, &["watch", "--inotify", &read_only.to_string_lossy()], &["mounted read-only"]);
+}
+
+/// A touch locks a directory, while the kernel needs that lock to move a cached child out of it.
+fn moved_directories_stay_visible_beside_touches() {
+    let (cluster, a, b) = two_mounts();
+    shell(&a, "mkdir -p p/d q; sync p");
+    let notifier = Script::start(&cluster, &b, "exec $OKAPIFS watch . --inotify");
+    notifier.wait_for("watching");
+    let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).expect("created");
+    inotify::add_watch(&events, b.join("q"), WatchFlags::ATTRIB).expect("added");
+    wait_for("a batch of touches", PATIENCE, || {
+        for (from, to) in [("p/d", "q/d"), ("q/d", "p/d")].repeat(20) {
+            fs::write(a.join(from).join("f"), to).expect("written");
+            fs::rename(a.join(from), a.join(to)).expect("moved");
+            assert_eq!(fs::read_to_string(b.join(to).join("f")).expect("read"), to);
+            assert!(!b.join(from).try_exists().expect("looked up"));
+        }
+        rustix::io::read(&events, &mut [0; 4096]).ok()
+    });
 }
 
 fn the_commands_say_what_to_upgrade() {

@@ -26,7 +26,8 @@ pub(super) fn fit(mut uses: Vec<Use>) -> Usage {
     if fitting(&uses) < uses.len() {
         uses.dedup_by(|next, row| merge(row, next));
         let waits = uses.partition_point(|row| matches!(row.kind, UseKind::Wait { .. }));
-        uses[waits.min(FIRST_WAITS)..].rotate_left(waits.saturating_sub(FIRST_WAITS));
+        let opens = uses.partition_point(|row| !matches!(row.kind, UseKind::Open { .. }));
+        uses[waits.min(FIRST_WAITS)..opens].rotate_left(waits.saturating_sub(FIRST_WAITS));
     }
     let omitted = uses.split_off(fitting(&uses)).len() as u64;
     Usage { uses, omitted }
@@ -70,6 +71,8 @@ mod tests {
         };
         let wait = |seconds| row(UseKind::Wait { call: Call::Read, seconds });
         assert_eq!(fit(vec![lock(0, 0, 1), lock(2, 2, 1)]).uses.len(), 2);
+        let open = row(UseKind::Open { writes: true });
+        assert!(!fit((0..1000).map(wait).chain([open.clone()]).collect()).uses.contains(&open));
         let usage = fit((0..1000).flat_map(|n| [lock(n, n, 1), wait(n)]).collect());
         assert!(usage.uses[0] == wait(999) && usage.uses.contains(&lock(0, 999, 1000)));
         assert_eq!(usage.uses.len() as u64 + usage.omitted, 1001);

@@ -35,6 +35,7 @@
 pub(crate) mod backoff;
 pub(crate) mod daemon;
 mod heartbeats;
+mod holders;
 pub(crate) mod logs;
 pub(crate) mod metrics;
 pub(crate) mod notify;

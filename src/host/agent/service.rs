@@ -6,9 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
+use super::holders;
 use super::supervisor::Handle;
 use crate::crypto::{Identity, Role};
 use crate::env::system::rpc;
+use crate::env::task;
 use crate::wire::agent::{Refusal, Request, Response};
 use crate::wire::registry::FIRST_MACHINE;
 use crate::wire::{decode, encode};
@@ -43,6 +45,12 @@ impl Service {
                 self.handle.restart(unit, seen_start).await.map(Response::Restart)
             }
             Request::TestNotification => Some(Response::Notified(self.alerts.test().await)),
+            Request::Holders(wanted) => {
+                let known = wanted
+                    .into_iter()
+                    .filter_map(|(pid, ino)| Some((pid, holders::describe(pid, ino)?)));
+                task::blocking(|| Response::Holders(known.collect())).await.ok()
+            }
             Request::Refresh => match self.handle.refresh().await {
                 Some(Err(why)) => return Err(Refusal::Directory(why)),
                 looked => looked.map(|_| Response::Done),
@@ -71,6 +79,7 @@ fn is_allowed(caller: &Identity, node: &str, request: &Request) -> bool {
     match (request, caller.role) {
         (_, Role::Server) => false,
         (Request::Status, _) => true,
+        (Request::Holders(_), role) => role == Role::Monitor,
         (Request::Restart { .. }, Role::Monitor) => true,
         (Request::Restart { .. } | Request::Refresh | Request::TestNotification, _) => {
             is_administrator

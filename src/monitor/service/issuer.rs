@@ -18,7 +18,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Issues certificates on behalf of the cluster's authority.
 pub(crate) struct Issuer {
     dir: PathBuf,
-    credentials: Credentials,
+    pub(crate) credentials: Credentials,
     authority: OnceLock<Arc<Authority>>,
     /// True if the failure to renew has already been logged.
     has_warned: AtomicBool,

@@ -1,6 +1,6 @@
-//! Resolves a path as the kernel would, but without a system call on any OkapiFS mount.
+//! Resolves a path as the kernel would, but without a request to any OkapiFS mount.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::{CString, OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
@@ -45,6 +45,8 @@ impl Resolver<'_> {
         let mut left = reversed(&std::path::absolute(given)?);
         // There is a step for each name in `at`. It is `None` on other filesystems.
         let (mut at, mut steps, mut links) = (PathBuf::new(), Vec::<Option<Found>>::new(), 0);
+        // Another mount may have renamed the working directory, so its path can be outdated.
+        let mut cwd = given.is_relative().then(std::env::current_dir).transpose()?;
         while let Some(name) = left.pop() {
             match name.as_bytes() {
                 b"." => continue,
@@ -61,7 +63,17 @@ impl Resolver<'_> {
                 (None, Some(Some(above))) => Some(self.lookup(above, name.as_bytes()).await?),
                 _ => None,
             };
+            let is_cwd = cwd.take_if(|cwd| *cwd == at).is_some();
+            let is_outer_mount = steps.iter().all(Option::is_none);
+            if step.is_some()
+                && (is_cwd || is_outer_mount)
+                && let Some(ino) =
+                    pinned_inode(if is_cwd { Path::new("/proc/self/cwd") } else { &at })
+            {
+                step = Some(self.entry(ino, Vec::new()).await?);
+            }
             let target = match &mut step {
+                _ if cwd.is_some() => None,
                 Some(found) => self.target(found).await,
                 // A filesystem that is mounted inside an OkapiFS mount is reached through it.
                 None if steps.iter().any(Option::is_some) => None,
@@ -151,4 +163,25 @@ impl Resolver<'_> {
         }
         Some(OsString::from_vec(target).into())
     }
+}
+
+/// Returns the inode of a bind mount or of the working directory, unless it is the mount's root. The
+/// kernel answers from its own memory.
+fn pinned_inode(path: &Path) -> Option<Ino> {
+    let path = CString::new(path.as_os_str().as_bytes()).ok()?;
+    // A `struct file_handle`: the length, the type, the inode number and its generation.
+    let (mut handle, mut mount_id): ([u32; 5], i32) = ([12, 0, 0, 0, 0], 0);
+    // SAFETY: the path is terminated, and the handle is as long as it says.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_name_to_handle_at,
+            libc::AT_FDCWD,
+            path.as_ptr(),
+            handle.as_mut_ptr(),
+            &raw mut mount_id,
+            libc::AT_SYMLINK_FOLLOW,
+        )
+    };
+    let ino = Ino(u64::from(handle[2]) << 32 | u64::from(handle[3]));
+    (result == 0 && ino != Ino::ROOT).then_some(ino)
 }

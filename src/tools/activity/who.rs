@@ -137,10 +137,12 @@ impl Who {
             )),
             Some(usage) => (usage.omitted > 0).then(|| {
                 let rows = counted(usage.omitted, "row");
-                format!(
-                    "a mount of {} has omitted {rows}; `okapifs who FILE` asks about one file",
-                    name(machine)
-                )
+                // An answer about one file also has rows about its directory.
+                let advice = match BTreeSet::from_iter(usage.uses.iter().map(|it| it.ino)).len() {
+                    ..=2 => "`fuser -v FILE` there lists all programs",
+                    _ => "`okapifs who FILE` asks about one file",
+                };
+                format!("a mount of {} has omitted {rows}; {advice}", name(machine))
             }),
         };
         self.0.mounts.values().filter_map(note).collect()

@@ -21,7 +21,7 @@ const MOVED_DIRS_MAX: usize = 100_000;
 pub(super) enum Touch {
     /// A path below the watched directory. The empty path is that directory.
     Path(PathBuf),
-    /// A replaced file, because a watch on a single file stays on the old inode.
+    /// A removed or replaced file, because a watch on a single file stays on the old inode.
     Inode(Ino),
 }
 
@@ -55,7 +55,7 @@ pub(super) struct Batch {
     /// The times of the first and the latest change.
     span: Option<(Instant, Instant)>,
     changed: BTreeSet<PathBuf>,
-    replaced: BTreeSet<Ino>,
+    unlinked: BTreeSet<Ino>,
     /// The directories that have lost a name.
     parents: BTreeSet<PathBuf>,
     new_ancestors: BTreeSet<PathBuf>,
@@ -72,7 +72,10 @@ impl Batch {
             new_dirs.add(change.ino);
         }
         match &change.kind {
-            Kind::Removed => return self.remove(&change.path, new_dirs),
+            Kind::Removed => {
+                self.unlinked.insert(change.ino);
+                return self.remove(&change.path, new_dirs);
+            }
             Kind::Renamed { from } => self.remove(from, new_dirs),
             Kind::Created | Kind::Written | Kind::AttributesSet => {}
         }
@@ -82,7 +85,7 @@ impl Batch {
             self.appeared.insert(path.clone());
         }
         self.changed.insert(path);
-        self.replaced.extend(change.replaced);
+        self.unlinked.extend(change.replaced);
         self.add_ancestors(&change.path, new_dirs);
     }
 
@@ -129,7 +132,7 @@ impl Batch {
     }
 
     pub(super) fn is_too_large(&self) -> bool {
-        self.changed.len() + self.replaced.len() + self.parents.len() + self.new_ancestors.len()
+        self.changed.len() + self.unlinked.len() + self.parents.len() + self.new_ancestors.len()
             >= PATHS_MAX
     }
 
@@ -139,7 +142,7 @@ impl Batch {
         let ancestors = &(&self.new_ancestors - &self.changed) - &parents;
         let files = self.changed.into_iter().map(Touch::Path);
         let dirs = parents.into_iter().chain(ancestors).map(Touch::Path);
-        files.chain(self.replaced.into_iter().map(Touch::Inode)).chain(dirs)
+        files.chain(self.unlinked.into_iter().map(Touch::Inode)).chain(dirs)
     }
 }
 
@@ -193,9 +196,9 @@ mod tests {
         let over = Change { replaced: Some(Ino(9)), ..renamed("d/tmp", "d/f") };
         let save = [change(Kind::Created, "d/tmp"), over, change(Kind::Removed, "d/f")];
         assert_eq!(touches(dirs, &save[..2]), ["d/f", "9"]);
-        assert_eq!(touches(dirs, &save), ["9", "d"]);
+        assert_eq!(touches(dirs, &save), ["3", "9", "d"]);
         let again = [Kind::Removed, Kind::Created, Kind::Removed].map(|kind| change(kind, "f"));
-        assert_eq!(touches(dirs, &again), [""]);
+        assert_eq!(touches(dirs, &again), ["1", ""]);
     }
 
     #[test]

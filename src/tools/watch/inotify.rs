@@ -75,7 +75,7 @@ impl Notifier {
             for touch in std::mem::take(&mut self.batch).into_touches() {
                 match touch {
                     Touch::Path(path) => self.touch(&path)?,
-                    Touch::Inode(ino) => self.access(|top| touch_replaced(top, ino)).map(drop)?,
+                    Touch::Inode(ino) => self.access(|top| touch_unlinked(top, ino)).map(drop)?,
                 }
             }
             if !self.has_gap {
@@ -192,7 +192,7 @@ fn touch(handle: &File) -> io::Result<()> {
 }
 
 /// Touches an inode by its number. That fails with ESTALE unless a program still uses it.
-fn touch_replaced(top: &Dir, Ino(node): Ino) -> Result<(), PathError> {
+fn touch_unlinked(top: &Dir, Ino(node): Ino) -> Result<(), PathError> {
     const FILEID_INO64_GEN: u32 = 0x81;
     // A `struct file_handle`: the length, the type, the inode number and its generation.
     let handle: [u32; 5] = [12, FILEID_INO64_GEN, (node >> 32) as u32, node as u32, 0];
@@ -208,7 +208,7 @@ fn touch_replaced(top: &Dir, Ino(node): Ino) -> Result<(), PathError> {
     };
     if opened < 0 {
         let error = io::Error::last_os_error();
-        log::debug!("the replaced inode {node} is not touched: {error}");
+        log::debug!("the unlinked inode {node} is not touched: {error}");
         return Ok(());
     }
     // SAFETY: the descriptor is new, and has no other owner.

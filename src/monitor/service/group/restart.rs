@@ -206,17 +206,25 @@ pub(crate) async fn run(
 
 /// Sends a restart request to an agent. The error is a message for the log.
 async fn restart(ask: &Ask, credentials: &Credentials) -> Result<Outcome, String> {
-    let any = Incarnation::default();
-    let opened = Connection::open(&ask.agent, credentials, Role::Agent, any, ANSWER_TIMEOUT).await;
-    let (connection, _) = opened.map_err(|error| error.to_string())?;
     let request = Request::Restart { unit: ask.name.clone(), seen_start: ask.seen_start };
-    let called = connection.call(encode(&request), Vec::new(), ANSWER_TIMEOUT).await;
-    let (answer, _) = called.map_err(|error| error.to_string())?;
-    match decode(&answer).map_err(|error| error.to_string())? {
+    match call_agent(&ask.agent, credentials, &request).await? {
         Response::Restart(outcome) => Ok(outcome),
         Response::Refused(refusal) => Err(refusal.to_string()),
         other => Err(format!("its response does not match the request: {other:?}")),
     }
+}
+
+pub(crate) async fn call_agent(
+    address: &str,
+    credentials: &Credentials,
+    request: &Request,
+) -> Result<Response, String> {
+    let any = Incarnation::default();
+    let opened = Connection::open(address, credentials, Role::Agent, any, ANSWER_TIMEOUT).await;
+    let (connection, _) = opened.map_err(|error| error.to_string())?;
+    let called = connection.call(encode(request), Vec::new(), ANSWER_TIMEOUT).await;
+    let (answer, _) = called.map_err(|error| error.to_string())?;
+    decode(&answer).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

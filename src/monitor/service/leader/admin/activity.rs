@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::env::random::{Random, SystemRandom};
 use crate::monitor::namespace::query::{self, activity};
+use crate::monitor::service::group::restart::call_agent;
 use crate::monitor::service::leader::Leadership;
 use crate::monitor::service::origin::Origin;
 use crate::types::level::ACTIVITY_LEVEL;
@@ -16,11 +18,13 @@ use crate::wire::activity::{
     Grouping, Inquiry, Mount, Process, ProcessState, REPORT_BYTES_MAX, Report, Request, Response,
     Scope, Use, UseKind, WhoPage,
 };
-use crate::wire::encode;
 use crate::wire::metadata::{Notice, Refusal};
+use crate::wire::{agent, encode};
 
 /// A mount that has not answered after this time is shown as silent. It is not penalized.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that a silent mount's agent then gets to name its programs.
+const AGENT_TIMEOUT: Duration = Duration::from_millis(400);
 
 impl Leadership {
     pub(super) async fn serve_activity(&self, request: Request) -> Result<Response, Refusal> {
@@ -43,9 +47,14 @@ impl Leadership {
             Scope::From(_) => BTreeMap::new(),
             Scope::File { .. } | Scope::All => self.inquire(scope, &holders.locks).await?,
         };
+        let silent = mounts.iter().filter(|(_, mount)| mount.usage.is_none());
+        let asked =
+            Vec::from_iter(silent.map(|(id, it)| self.ask_agent(*id, &it.machine, &holders.locks)));
+        let named = BTreeMap::from_iter(join_all(asked).await.into_iter().flatten());
         let locks = holders.locks.iter().filter_map(|(session, lock)| {
-            let process =
-                (lock.pid != 0).then_some(Process { pid: lock.pid, state: ProcessState::Unknown });
+            let state = named.get(session).and_then(|states| states.get(&lock.pid));
+            let state = state.cloned().unwrap_or(ProcessState::Unknown);
+            let process = (lock.pid != 0).then_some(Process { pid: lock.pid, state });
             let kind = UseKind::Lock { mode: lock.mode?, range: lock.range, count: 1 };
             Some((*session, Use { ino: lock.ino, process, kind }))
         });
@@ -88,6 +97,27 @@ impl Leadership {
             (session, Mount { machine, seconds_left, usage: answers.remove(&session) })
         };
         Ok(machines.into_iter().map(mount).collect())
+    }
+
+    /// Asks the agent of a silent mount's machine which programs hold that session's locks.
+    async fn ask_agent(
+        &self,
+        session: SessionId,
+        machine: &str,
+        locks: &[(SessionId, LockRequest)],
+    ) -> Option<(SessionId, BTreeMap<u32, ProcessState>)> {
+        let own = locks.iter().filter(|(holder, _)| *holder == session);
+        let pids = BTreeMap::from_iter(own.map(|(_, lock)| (lock.pid, lock.ino)));
+        let address = self.state.lock().agents.address(machine).filter(|_| !pids.is_empty())?;
+        let (credentials, request) =
+            (&self.member.issuer.credentials, agent::Request::Holders(pids));
+        match timeout(AGENT_TIMEOUT, call_agent(&address, credentials, &request)).await {
+            Ok(Ok(agent::Response::Holders(states))) => Some((session, states)),
+            failed => {
+                log::debug!("the agent of {machine} has not named its programs: {failed:?}");
+                None
+            }
+        }
     }
 
     async fn top(&self, by: Grouping) -> Result<Response, Refusal> {

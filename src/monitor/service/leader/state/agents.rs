@@ -66,6 +66,10 @@ impl Agents {
         agent.places.push((place, now));
     }
 
+    pub(crate) fn address(&self, machine: &str) -> Option<String> {
+        Some(self.agents.get(machine)?.places.last()?.0.address.clone())
+    }
+
     pub(crate) fn was_heard(&self, machine: &str) -> bool {
         self.agents.contains_key(machine)
     }

@@ -1,0 +1,32 @@
+//! Names the programs that hold locks, for `okapifs who`, while their mount does not answer.
+
+use std::fs;
+
+use crate::env::system::proc::{self, Stat};
+use crate::types::Ino;
+use crate::wire::activity::ProcessState;
+
+/// Describes a process if it has the inode open. Otherwise its ID may have been reused, or may be
+/// from another PID namespace. Nothing that this reads waits for a mount.
+pub(super) fn describe(pid: u32, Ino(ino): Ino) -> Option<ProcessState> {
+    let (dir, ino) = (proc::dir(pid), ino.to_string());
+    let files = fs::read_dir(dir.join("fdinfo")).ok()?.flatten();
+    let mut details = files.flat_map(|file| fs::read_to_string(file.path()));
+    details.find(|text| proc::field(text, "ino").map(str::trim) == Some(&ino))?;
+    let uid = proc::field(&proc::status(pid)?, "Uid")?.split_whitespace().last()?.parse().ok()?;
+    Some(ProcessState::Running { name: Stat::read(&dir)?.name, uid })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn only_a_process_that_has_the_file_open_is_named() {
+        let file = tempfile::tempfile().unwrap();
+        assert!(describe(std::process::id(), Ino(file.metadata().unwrap().ino())).is_some());
+        assert_eq!(describe(std::process::id(), Ino(u64::MAX)), None);
+    }
+}
