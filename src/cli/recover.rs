@@ -171,6 +171,11 @@ fn explain(plan: &Plan<'_>, makes_authority: bool, has_new_authority: bool) {
         let absent = plan.absent.iter().map(|(name, absent)| format!("{name} at {}", absent.host));
         print::line(format_args!("Not reached: {}.", listed(&Vec::from_iter(absent))));
     }
+    if plan.lacks_fast_server {
+        print::line(
+            "The fast servers among them hold data that is not on the hard disks. Save their directories before you reinstall a machine, and bring them back with --disk.",
+        );
+    }
     if !plan.silent.is_empty() {
         print::line(format_args!(
             "Nothing was reached on {}. Make sure that no monitor runs there. If most of the old monitors still run but are cut off from here, the two halves diverge, and the old half may delete data that the new one needs.",

@@ -284,7 +284,7 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
     if fleet.serving().len() == 1 {
         print::line("(All of them are on this machine, though, and are lost with it.)");
     }
-    if status.servers.len() < width.total() {
+    if status.servers.iter().filter(|it| it.storage_class().is_main()).count() < width.total() {
         print::line(format_args!(
             "There are fewer than {} servers, so new data is written in narrower stripes and takes more space.",
             width.total()

@@ -155,15 +155,15 @@ pub(crate) fn refuse_taken(dir: &NodeDir, disks: &[PathBuf]) -> anyhow::Result<(
     Ok(())
 }
 
-/// Returns a function that counts the node's servers on the same filesystem as `home`, including
-/// that server.
+/// Returns a function that counts the node's main servers on the same filesystem as `home`. A fast
+/// server gets no share of the free space, because it shrinks when the others grow.
 pub(crate) fn sharers(home: &Path) -> anyhow::Result<Sharers> {
     let home = std::path::absolute(home)?;
     let dir = NodeDir::new(home.parent().unwrap_or(&home))?;
     Ok(Arc::new(move || {
         let device = |path: &Path| fs::metadata(path).map(|home| home.dev()).ok();
         let own = device(&home);
-        let all = there(&dir).unwrap_or_default();
+        let all = there_of(&dir, Kind::Main).unwrap_or_default();
         let sharing = all.iter().filter(|name| device(&dir.of(name)) == own).count();
         sharing.max(1) as u64
     }))

@@ -48,6 +48,12 @@ await browse(ANNA, async (page) => {
   up();
   await sees(page, 'All is well');
 
+  okapifs('server', 'add', '--fast');
+  await sees(page.locator('.verdict'), /fast servers: .* of .* used; they get no new data, because fewer than 2/i);
+  await follow(page, 'Machines');
+  await sees(page.locator('.member', { hasText: 'server-4' }), '+fast');
+  await follow(page, 'Overview');
+
   process.kill(pidOf('monitor-1'), 'SIGSTOP');
   await sees(page, 'The cluster does not answer');
   await timed('the page without monitors', () => page.reload().then(() => sees(page, /last answer .* ago/)));

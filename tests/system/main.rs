@@ -21,6 +21,7 @@ mod cut_off;
 mod damage;
 mod emptied;
 mod encryption;
+mod fast_servers;
 mod figures;
 mod full;
 mod grow;
@@ -78,6 +79,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("history_model", history_model::TESTS),
     ("backups", backups::TESTS),
     ("recover", recover::TESTS),
+    ("fast_servers", fast_servers::TESTS),
     ("cut_off", cut_off::TESTS),
     ("emptied", emptied::TESTS),
     ("programs", programs::TESTS),

@@ -24,11 +24,11 @@ tests![
     a_newer_backup_that_returns_in_time_is_not_lost
 ];
 
-const MONITORS: [&str; 3] = ["monitor-1", "monitor-host2", "monitor-host3"];
+pub(crate) const MONITORS: [&str; 3] = ["monitor-1", "monitor-host2", "monitor-host3"];
 /// `status` prints this once a recovered cluster takes writes.
-const WRITABLE: &str = "the servers keep all shards";
+pub(crate) const WRITABLE: &str = "the servers keep all shards";
 /// The name of the last file that is written.
-const MARKER: &str = "all of this is in the backup";
+pub(crate) const MARKER: &str = "all of this is in the backup";
 
 /// A cluster's test data: files, a snapshot, a quota and an encrypted volume.
 struct Contents {
@@ -89,7 +89,7 @@ impl Contents {
     }
 }
 
-fn wait_for_marker(server: &Path) {
+pub(crate) fn wait_for_marker(server: &Path) {
     wait_for("the backup is up to date", SLOW, || {
         let backup = fs::read(server.join("backup/metadata")).ok()?;
         backup.windows(MARKER.len()).any(|bytes| bytes == MARKER.as_bytes()).then_some(())
@@ -106,7 +106,7 @@ fn assert_back_to_normal(node: &Path, mnt: &Path) {
     assert_eq!(fs::read(mirror.join("afterwards/file")).expect("read"), b"text");
 }
 
-fn wait_until_ok(node: &Path) {
+pub(crate) fn wait_until_ok(node: &Path) {
     wait_until("health is ok", SLOW, || {
         let status = status_of(node).unwrap_or_default();
         if status["health"] == "ok" { Ok(()) } else { Err(status["reasons"].clone()) }
@@ -122,13 +122,13 @@ fn add_monitors(machines: &Machines) {
     wait_for_members(machines, 3, 3);
 }
 
-fn write_synced(path: &Path, data: &[u8]) -> std::io::Result<()> {
+pub(crate) fn write_synced(path: &Path, data: &[u8]) -> std::io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(data)?;
     file.sync_all()
 }
 
-fn disk(machines: &Machines, number: usize) -> String {
+pub(crate) fn disk(machines: &Machines, number: usize) -> String {
     let disk = machines.scratch().join(format!("disk{number}"));
     fs::create_dir_all(&disk).expect("made");
     disk.to_string_lossy().into_owned()
@@ -149,7 +149,7 @@ fn three_machines() -> (Machines, Contents) {
     (machines, contents)
 }
 
-fn lose_boot_disk(machines: &mut Machines, number: usize) {
+pub(crate) fn lose_boot_disk(machines: &mut Machines, number: usize) {
     machines.kill(number);
     fs::remove_dir_all(machines.home(number)).expect("removed");
 }
@@ -161,7 +161,7 @@ fn recover(node: &Path, options: &[&str]) -> (bool, String) {
     (output.status.success(), text(&output))
 }
 
-fn have_recovered(node: &Path, options: &[&str]) -> String {
+pub(crate) fn have_recovered(node: &Path, options: &[&str]) -> String {
     let (is_done, said) = recover(node, &[options, &["--yes"]].concat());
     assert!(is_done, "{said}");
     said

@@ -32,6 +32,8 @@ pub(crate) struct Plan<'a> {
     pub(crate) silent: Vec<SilentMachine>,
     /// The monitors and servers that were not reached, by name.
     pub(crate) absent: BTreeMap<String, Absent>,
+    /// True if a fast server is among them.
+    pub(crate) lacks_fast_server: bool,
     /// True if the master key was ever saved. `None` if there are no encrypted volumes.
     pub(crate) is_key_saved: Option<bool>,
     /// The latest known change in the chosen state's branch of the history.
@@ -103,6 +105,9 @@ impl<'a> Plan<'a> {
             ahead: witnesses(|report| report.settled),
             have_deleted: witnesses(|report| report.obeyed),
             silent,
+            lacks_fast_server: query::servers(&source.roster)?
+                .iter()
+                .any(|(_, it)| it.class == StorageClass::FAST && absent.contains_key(&it.name)),
             absent,
             is_key_saved: query::master(&source.roster)?.map(|master| master.is_saved),
             accepted: of_this_past.fold(origin.state.max(earlier), OpSeq::max),

@@ -12,6 +12,7 @@ use tempfile::TempDir;
 
 use super::cluster::{OKAPIFS, need_fuse, pids_of, print_logs, success, text};
 use super::daemons::{abort_mounts_in, keepers_in, kill_all};
+use super::disks::SmallDisk;
 use super::runner::runs_in;
 use super::{wait_for, wait_until};
 
@@ -23,6 +24,8 @@ static NETWORKS: AtomicU32 = AtomicU32::new(0);
 
 /// Machines of one cluster, from number 1 on.
 pub(crate) struct Machines {
+    /// They are unmounted before `dir` is removed.
+    disks: Vec<SmallDisk>,
     dir: TempDir,
     /// Their network, as no other test has it.
     network: String,
@@ -38,11 +41,12 @@ impl Machines {
         let dir = tempfile::Builder::new().prefix("okapifs-").tempdir().expect("a directory");
         runs_in(dir.path());
         Self {
+            disks: Vec::new(),
             dir,
             network: format!(
                 "127.{}.{}",
                 1 + process % 250,
-                (process / 250) % 16 * 16 + NETWORKS.fetch_add(1, Ordering::Relaxed)
+                (process / 250) % 8 * 32 + NETWORKS.fetch_add(1, Ordering::Relaxed)
             ),
             replace_after_s,
             agents: Vec::new(),
@@ -55,6 +59,13 @@ impl Machines {
 
     pub(crate) fn home(&self, number: usize) -> PathBuf {
         self.dir.path().join(format!("host{number}"))
+    }
+
+    /// Mounts a small filesystem on a directory that no process uses yet.
+    pub(crate) fn mount_disk(&mut self, dir: &Path, mib: u32) {
+        need_fuse();
+        fs::create_dir_all(dir).expect("created");
+        self.disks.push(SmallDisk::under(dir, mib));
     }
 
     pub(crate) fn host(&self, number: usize) -> String {
