@@ -119,14 +119,14 @@ pub(crate) fn records_read(cluster: &Cluster) -> anyhow::Result<u64> {
     Ok(cluster.pids("monitor")?.into_iter().map(of).sum())
 }
 
-/// Returns the number of puts that the running servers have answered.
-pub(crate) fn puts(cluster: &Cluster) -> anyhow::Result<u64> {
+/// Returns the number of puts answered by the running servers whose names begin with `prefix`.
+pub(crate) fn puts(cluster: &Cluster, prefix: &str) -> anyhow::Result<u64> {
     let of = |pid| {
         let page = metrics(cluster, pid);
         let puts = Vec::from_iter(page.lines().filter(|line| line.contains(r#"op="put""#)));
         total(&puts.join("\n"), REQUESTS_METRIC)
     };
-    Ok(cluster.pids("server")?.into_iter().map(of).sum())
+    Ok(cluster.pids(prefix)?.into_iter().map(of).sum())
 }
 
 /// Returns the bytes that the running servers have read from files. Devices would not show them,

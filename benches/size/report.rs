@@ -6,6 +6,8 @@ pub(crate) const RECORDS: &str = "records read";
 /// With 2+1, these are the shards on a disk of 20 TB and the stripes of 100 TB of files.
 const DISK_SHARDS: f64 = 4.8e6;
 const CLUSTER_STRIPES: f64 = 12e6;
+/// The shards of one block that fit into 4 GiB of packs.
+const PACKED_SHARDS: f64 = 524_288.0;
 /// A background task, such as an automatic snapshot, may read this many records during any step.
 const BURST_RECORDS: f64 = 2000.0;
 
@@ -16,6 +18,8 @@ pub(crate) enum Growth {
     Linear,
     /// Linear in the shards of one server, and so extrapolated to one disk.
     LinearOnDisk,
+    /// Linear in a fast server's limit on packs, and so extrapolated to the default limit.
+    LinearInPacks,
     /// The step runs beside the janitor or a rebuild, so its records depend on how long it takes.
     Unchecked,
 }
@@ -97,7 +101,7 @@ impl Row {
         let [small, large] = &self.sizes[..] else { return None };
         let factor = match self.growth {
             Growth::Constant => 2.0,
-            Growth::Linear | Growth::LinearOnDisk => 15.0,
+            Growth::Linear | Growth::LinearOnDisk | Growth::LinearInPacks => 15.0,
             Growth::Unchecked => return None,
         };
         let (from, to) = (small.figures.get(RECORDS), large.figures.get(RECORDS));
@@ -113,6 +117,9 @@ impl Row {
             Growth::LinearOnDisk => {
                 let beyond = DISK_SHARDS - shards_per_server(large.stripes);
                 ("per shard, to 20 TB", shards_per_server(added), beyond)
+            }
+            Growth::LinearInPacks => {
+                ("per shard, to 4 GiB of packs", added as f64, PACKED_SHARDS - large.stripes as f64)
             }
             _ => ("per stripe, to 100 TB", added as f64, CLUSTER_STRIPES - large.stripes as f64),
         };

@@ -44,11 +44,11 @@ fn defragment(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     let allowed = REWRITES_MAX * image_bytes(bench.stripes) + OTHER_BYTES;
     let runs_max = RUNS_PER_MIB_MAX * image_bytes(bench.stripes) as f64 / MIB;
     let measured = bench.measure("janitor", Growth::Unchecked, |cluster, figures| {
-        let (before, mut puts) = (bytes_stored(cluster)?, costs::puts(cluster)?);
+        let (before, mut puts) = (bytes_stored(cluster)?, costs::puts(cluster, "server")?);
         let (mut last_put, mut moved) = (Instant::now(), 0);
         cluster.start("janitor")?;
         waits::until(&format!("the image has at most {RUNS_PER_MIB_MAX} runs a MiB"), || {
-            if std::mem::replace(&mut puts, costs::puts(cluster)?) != puts {
+            if std::mem::replace(&mut puts, costs::puts(cluster, "server")?) != puts {
                 last_put = Instant::now();
             }
             moved = bytes_stored(cluster)? - before;

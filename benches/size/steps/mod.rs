@@ -5,6 +5,7 @@ mod commands;
 mod coverage;
 mod degraded;
 mod drain;
+mod fast;
 mod janitor;
 mod monitors;
 mod node;
@@ -56,6 +57,8 @@ pub(crate) enum Step {
     Upgrade,
     /// Force an election and assess the health with 400 mock servers, at a tenth of the stripes.
     Wide,
+    /// Start a fast server whose limit on packs holds a hundredth of the stripes.
+    Fast,
 }
 
 pub(crate) struct Plan {
@@ -83,7 +86,7 @@ impl Step {
             Self::Janitor => janitor::run,
             Self::Up => node::up_and_down,
             Self::Recover => node::rescue_and_recover,
-            Self::Upgrade | Self::Wide => return None,
+            Self::Upgrade | Self::Wide | Self::Fast => return None,
         })
     }
 }
@@ -115,6 +118,10 @@ impl Plan {
         }
         if self.steps.contains(&Step::Wide) {
             self.with_cluster("wide", stripes / 10, wide::SERVERS, report, wide::run);
+        }
+        if self.steps.contains(&Step::Fast) {
+            let shards = fast::SHARDS_MIN + stripes / 100;
+            self.with_cluster("fast", shards, fast::SERVERS, report, fast::run);
         }
     }
 
