@@ -237,14 +237,15 @@ fn examine(stripe: &Stripe, outlook: &Outlook, scope: &Scope, key: Option<OpSeq>
             outlook.classes.get(&place.server).is_some_and(|class| !volume.class.takes(*class))
         }
     };
-    let is_misplaced = stripe.record.shards.iter().any(is_foreign);
     let is_fast = |place: &ShardPlace| {
         volume.class == StorageClass::NONE
             && outlook.classes.get(&place.server) == Some(&StorageClass::FAST)
     };
-    // A stripe with a fast shard is widened after it has moved down.
-    let is_misshapen =
-        (is_misplaced || (now != is && is_better)) && !stripe.record.shards.iter().any(is_fast);
+    // A stripe with a fast shard is widened after it has moved down. One that is too wide cannot
+    // wait, because its shards may have nowhere to move.
+    let can_wait = stripe.record.shards.iter().any(is_fast) && is.total() <= now.total();
+    let is_misplaced = stripe.record.shards.iter().any(|it| is_foreign(it) && !is_fast(it));
+    let is_misshapen = is_misplaced || (now != is && is_better && !can_wait);
     // Long extents of other files can hide short ones in a stripe's sums. There are few changed
     // stripes, so their references are read in any case.
     let is_scattered = (may_be_fragmented(parts, bytes) || (scope.changed.is_some() && parts > 0))

@@ -184,8 +184,13 @@ impl Servers {
     /// Replaces the volumes, which must be sorted by ID.
     pub(crate) fn set_volumes(&mut self, volumes: Vec<VolumeEntry>) {
         if volumes != self.volumes {
+            // With another class, shards that could not move may have a destination.
+            let has_new_class = volumes.iter().any(|new| {
+                let old = self.volumes.binary_search_by_key(&new.id, |old| old.id);
+                old.is_ok_and(|at| self.volumes[at].class != new.class)
+            });
             self.volumes = volumes;
-            self.revisions.bump(Outdated::Map);
+            self.revisions.bump(if has_new_class { Outdated::Both } else { Outdated::Map });
         }
     }
 

@@ -486,3 +486,12 @@ fn scanning_servers_leave_their_turns_to_the_others() {
     (1..=3).for_each(|id| servers.troubled(ServerId(id), Some(scan.to_trouble())));
     assert_eq!(told_to_list(&mut servers, 1 << 30, at(1)), [4, 5, 6, 7]);
 }
+
+#[test]
+fn a_new_class_of_a_volume_makes_the_planner_look_again() {
+    let (mut servers, mut volumes) = (one_server(), volumes());
+    let before = servers.losses();
+    volumes[0].class = "ssd".parse().unwrap();
+    servers.set_volumes(volumes);
+    assert!(servers.losses() > before);
+}
