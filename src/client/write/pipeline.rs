@@ -33,6 +33,8 @@ struct Pipeline {
     queue: CommitQueue<Ready>,
     placing: usize,
     next_seq: FreezeSeq,
+    /// Whether a full stripe was frozen since overdue data last had its turn.
+    owes_turn: bool,
     events: mpsc::UnboundedSender<Event>,
 }
 
@@ -46,7 +48,8 @@ pub(crate) async fn run_all(flusher: Arc<Flusher>, mut begun: UnboundedReceiver<
 async fn run(flusher: Arc<Flusher>, lane: Arc<Lane>) {
     let (events, mut happened) = mpsc::unbounded_channel();
     let queue = CommitQueue::default();
-    let mut pipeline = Pipeline { flusher, lane, queue, placing: 0, next_seq: 1, events };
+    let mut pipeline =
+        Pipeline { flusher, lane, queue, placing: 0, next_seq: 1, owes_turn: false, events };
     loop {
         pipeline.freeze();
         pipeline.commit();
@@ -88,7 +91,13 @@ impl Pipeline {
         if self.placing >= CONCURRENT_STRIPES {
             return None;
         }
-        if !lists.full.is_empty() {
+        // Overdue data takes turns with full stripes, of which a large copy always has another.
+        let now = self.flusher.session.monotonic();
+        let is_overdue =
+            oldest.is_some_and(|it| it + DIRTY_AGE_MAX <= now || Some(it) <= lists.all);
+        let yields = is_overdue && std::mem::take(&mut self.owes_turn);
+        if !lists.full.is_empty() && !yields {
+            self.owes_turn = true;
             return Some(Which::Full);
         }
         let oldest = oldest?;
@@ -105,8 +114,7 @@ impl Pipeline {
         }
         // When the oldest data is due, newer data is frozen with it. If each file waited for its
         // own deadline, every small file would become a separate stripe.
-        let now = self.flusher.session.monotonic();
-        (oldest + DIRTY_AGE_MAX <= now).then_some(Which::Older(now))
+        is_overdue.then_some(Which::Older(now))
     }
 
     fn oldest(&self) -> Option<Duration> {

@@ -17,6 +17,7 @@ use crate::client::write::admission::{Admission, Demand};
 use crate::client::write::freeze::{StripeBuilder, Which};
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
+use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{Attr, Errno, Timestamp, VolumeId};
 
 stories! { files_read_as_they_were_written:
@@ -36,6 +37,22 @@ stories! { files_read_as_they_were_written:
     an_md5_covers_only_the_data_in_its_stripe,
     concurrent_writers_read_their_own_data,
     a_small_write_is_admitted_while_a_copy_fills_the_buffer,
+}
+
+stories! { a_copy_starves_no_other_file:
+    overdue_data_takes_turns_with_full_stripes,
+}
+
+async fn overdue_data_takes_turns_with_full_stripes(client: &Client<'_>) {
+    let ((small, handle), (large, copy)) = (client.create().await, client.create().await);
+    client.write(handle, 0, b"note").await;
+    let stripe = vec![1; STRIPE_BYTES_MAX as usize];
+    for number in 0..7 {
+        client.write(copy, number * stripe.len() as u64, &stripe).await;
+    }
+    client.fs.sync_all().await.unwrap();
+    let id = client.stripes(small)[0].id;
+    assert!(client.stripes(large).iter().any(|stripe| stripe.id > id));
 }
 
 async fn concurrent_renewals_restore_the_credit_once(client: &Client<'_>) {
