@@ -182,8 +182,7 @@ impl StripeBuilder {
             let Some((offset, run)) = taken else { break };
             let length = u32::try_from(run.data.len()).expect("a run is at most a stripe");
             let at = self.packing.add(ino, offset, length);
-            let saved_size = state.base.as_ref().map_or(0, |base| base.size);
-            self.written.push(Written { offset, length: length.into(), saved_size });
+            self.written.push(Written { offset, length: length.into() });
             let bytes = Bytes::from_owner(run.data);
             self.runs.push((at, bytes.clone()));
             pieces.push((offset, bytes));

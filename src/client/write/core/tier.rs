@@ -5,7 +5,7 @@
 use crate::env::knob;
 
 const STREAM_BYTES: u64 = 1 << 20;
-const APPEND_BYTES: u64 = 64 << 10;
+const SLOW_STREAM_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Tier {
@@ -18,18 +18,16 @@ pub(crate) enum Tier {
 pub(crate) struct Written {
     pub(crate) offset: u64,
     pub(crate) length: u64,
-    /// The file's size as the monitors know it.
-    pub(crate) saved_size: u64,
 }
 
 impl Tier {
     /// A stripe is fast unless most of its bytes are streamed. A slow download is flushed in short
-    /// appends. They differ from a database's log in that no caller waits for them.
+    /// pieces, perhaps into a preallocated file. Unlike for a database's log, no caller waits.
     pub(crate) fn of(pieces: &[Written], is_awaited: bool) -> Self {
-        let stream_bytes = knob(STREAM_BYTES, APPEND_BYTES);
-        let is_streamed = |&&Written { offset, length, saved_size }: &&Written| {
-            let extends_large_file = offset + length > saved_size.max(stream_bytes);
-            length >= stream_bytes || length >= APPEND_BYTES && extends_large_file && !is_awaited
+        let stream_bytes = knob(STREAM_BYTES, SLOW_STREAM_BYTES);
+        let is_streamed = |&&Written { offset, length }: &&Written| {
+            let is_in_large_file = offset + length > stream_bytes;
+            length >= stream_bytes || length >= SLOW_STREAM_BYTES && is_in_large_file && !is_awaited
         };
         let streamed: u64 = pieces.iter().filter(is_streamed).map(|piece| piece.length).sum();
         let all: u64 = pieces.iter().map(|piece| piece.length).sum();
@@ -43,19 +41,14 @@ mod tests {
 
     #[test]
     fn copies_and_slow_downloads_bypass_the_fast_servers() {
-        let kib = |offset: u64, length: u64, saved: u64| Written {
-            offset: offset << 10,
-            length: length << 10,
-            saved_size: saved << 10,
-        };
-        let (copy, append, small_file) = (kib(0, 1024, 0), kib(5000, 400, 5000), kib(0, 900, 0));
+        let kib = |offset: u64, length: u64| Written { offset: offset << 10, length: length << 10 };
+        let (copy, append, small_file) = (kib(0, 1024), kib(5000, 400), kib(0, 900));
         assert_eq!(
             [Tier::of(&[copy, small_file], true), Tier::of(&[append], false)],
             [Tier::Main; 2]
         );
         assert_eq!(Tier::of(&[append], true), Tier::Fast);
-        let (overwrite, log_line) = (kib(2000, 400, 5000), kib(5000, 4, 5000));
-        for pieces in [&[overwrite][..], &[log_line], &[small_file, small_file, copy]] {
+        for pieces in [&[kib(5000, 4)][..], &[small_file, small_file, copy]] {
             assert_eq!(Tier::of(pieces, false), Tier::Fast, "{pieces:?}");
         }
     }
