@@ -123,8 +123,9 @@ pub(crate) fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
 
 /// Says how full the fast servers are, and why they take no writes of the root volume, if so.
 fn fast_servers(status: &Status) -> Option<String> {
-    let fast = || status.servers.iter().filter(|server| server.is_fast());
-    let used = print::bytes(fast().map(|server| server.used_bytes).reduce(u64::saturating_add)?);
+    status.servers.iter().find(|server| server.is_fast())?;
+    let fast = || status.servers.iter().filter(|it| it.is_fast() && it.state != ServerState::Down);
+    let used = print::bytes(fast().map(|server| server.used_bytes).sum());
     let capacity = print::bytes(fast().map(|server| server.capacity_bytes).sum());
     let needed = usize::from(status.width.parity) + 1;
     let lacks = |counts: &dyn Fn(&ServerStatus) -> bool| {
@@ -145,6 +146,10 @@ fn fast_servers(status: &Status) -> Option<String> {
         "a main server with free space"
     } else if lacks(&|it| it.is_fast() && has_room(it)) {
         "one with free space; a fifth of each filesystem stays free"
+    } else if status.servers.iter().any(|it| it.class.is_some() && it.storage_class().is_main()) {
+        return Some(format!(
+            "fast servers: {used} of {capacity} used, only by volumes without a class"
+        ));
     } else {
         return Some(format!("fast servers: {used} of {capacity} used"));
     };
@@ -218,6 +223,18 @@ mod tests {
             Some(&Outlook { domains_to_spare, ..Outlook::default() }),
             &[],
         )
+    }
+
+    #[test]
+    fn the_line_about_fast_servers_omits_dead_ones_and_mentions_classes() {
+        let mut status = cluster(6);
+        for (server, class) in status.servers.iter_mut().zip(["+fast", "hdd"].repeat(3)) {
+            (server.class, server.used_bytes, server.capacity_bytes) =
+                (Some(class.into()), 0, 1 << 30);
+        }
+        status.servers[0].state = ServerState::Down;
+        let line = fast_servers(&status).unwrap();
+        assert!(line.ends_with("of 2.0 GiB used, only by volumes without a class"), "{line}");
     }
 
     #[test]

@@ -347,6 +347,9 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
             false if snapshot.volumes.iter().any(|one| one.entry.class != StorageClass::NONE) => {
                 "every other failure domain has a shard of the same stripe, no free space, or no server of the volume's class; add a server of that class in a new failure domain"
             }
+            false if snapshot.servers.iter().any(|server| server.status.is_fast()) => {
+                "every other failure domain has a shard of the same stripe, no free space, or only a fast server; add a server without --fast in a domain that has none"
+            }
             false => {
                 "every other failure domain has a shard of the same stripe, or no free space; add a server in a new failure domain, usually another machine"
             }

@@ -1,5 +1,7 @@
 //! Reports problems of individual servers, taking the state of all other servers into account.
 
+use std::collections::BTreeSet;
+
 use super::{FAILING_DAYS, FULL_BYTES, Reason, Server, Snapshot, is_nearly_full};
 use crate::types::{ServerDuty, ServerState};
 use crate::wire::admin::{ServerStatus, counted, listed};
@@ -54,8 +56,28 @@ pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason>
         {
             warn(kind, text);
         }
+        if is_up && lacks_main_server(snapshot, &server.status) {
+            warn(
+                "no-main-server",
+                format!(
+                    "the fast server {name} cannot give space back, because too few machines have a main server: run `okapifs server add --disk DIR` on its machine"
+                ),
+            );
+        }
     }
     reasons
+}
+
+/// Returns true if a fast server must shrink, while its shards may have no domain to move down to.
+fn lacks_main_server(snapshot: &Snapshot, server: &ServerStatus) -> bool {
+    if !server.is_fast() || server.used_bytes <= server.capacity_bytes {
+        return false;
+    }
+    let all = snapshot.servers.iter().map(|it| &it.status);
+    let main = all.filter(|it| it.storage_class().is_main() && it.duty != ServerDuty::Drain);
+    let domains = BTreeSet::from_iter(main.map(|it| &it.domain));
+    !domains.contains(&server.domain)
+        && snapshot.volumes.iter().any(|it| it.entry.width.total() > domains.len())
 }
 
 /// Warns that a server in maintenance must not be stopped after all, because more shards have gone
@@ -129,7 +151,8 @@ fn absence(server: &Server) -> Option<String> {
             };
             let start = match &server.absence {
                 Some(Absence::DiskAway(disk)) => format!(
-                    "its disk is missing; mount it ({disk}). If it is now at another path or in another machine, or was replaced, run `okapifs server add --disk DIR` there"
+                    "its disk is missing; mount it ({disk}). If it is now at another path or in another machine, or was replaced, run `okapifs server add{} --disk DIR` there",
+                    if server.status.is_fast() { " --fast" } else { "" }
                 ),
                 Some(Absence::Failing(why)) => {
                     format!("its agent keeps restarting it, but {why}; fix that")

@@ -346,6 +346,20 @@ fn all_problems_are_reported_with_the_worst_first() {
 }
 
 #[test]
+fn advice_about_a_fast_server_names_the_right_kind_of_server() {
+    let says = |now: &Snapshot, text: &str| judge(now).1.iter().any(|said| said.contains(text));
+    let mut now = well();
+    let fast = &mut now.servers[0].status;
+    (fast.class, fast.used_bytes) = (StorageClass::FAST.name(), fast.capacity_bytes + 1);
+    assert!(says(&now, "cannot give space back"));
+    now.servers.push(server("d"));
+    assert!(!says(&now, "cannot give space back"));
+    now.servers[0].status.state = ServerState::Down;
+    now.servers[0].absence = Some(Absence::DiskAway("/mnt/1".to_owned()));
+    assert!(says(&now, "server add --fast --disk"));
+}
+
+#[test]
 fn a_machine_is_needed_when_it_has_the_majority_of_the_monitors() {
     let beside = |now: &Snapshot, names: &[&str]| {
         needed_beside(now, &names.iter().map(|name| (*name).to_owned()).collect::<Vec<String>>())
