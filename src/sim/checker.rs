@@ -27,6 +27,9 @@ pub(super) enum Checker {
     /// A shard that a stripe names would not survive a power cut, a rewrite has lowered parity, or
     /// `status` claims too much or does not explain a stuck rebuild.
     Redundancy,
+    /// Data has moved up to a fast server, moving does not end, or a fast server stays too full or
+    /// has a metadata backup.
+    Tiers,
     /// A monitor applied a Raft entry that was not durable on a majority of the voters.
     Durability,
     /// The monitors' states differ, or contradict themselves.

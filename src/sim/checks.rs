@@ -83,15 +83,11 @@ async fn is_healthy(cluster: &Cluster) -> anyhow::Result<()> {
 /// Checks again and again that `status` counts every stripe that has less parity than it should,
 /// or a shard on a server that it does not report as up, and that it explains a stuck rebuild.
 pub(super) async fn watch_status(cluster: &Cluster) -> ! {
-    let stripes = || {
-        let stripes = cluster.newest(|state| query::live_stripes(state, StripeId(0), usize::MAX));
-        Vec::from_iter(stripes.expect("it is in memory").0.into_iter().map(|(stripe, _)| stripe))
-    };
     let mut overdue = Overdue::default();
     loop {
         sleep(2 * POLL_INTERVAL).await;
         check_counts(cluster);
-        let before = stripes();
+        let before = cluster.stripes();
         let Ok(status) = cluster.admin.status().await else { continue };
         let is_down = |place: &ShardPlace| {
             status.servers.iter().any(|one| one.id == place.server && one.state != ServerState::Up)
@@ -99,7 +95,7 @@ pub(super) async fn watch_status(cluster: &Cluster) -> ! {
         let is_at_risk = |stripe: &StripeRecord| {
             stripe.width.parity < cluster.shape.parity || stripe.shards.iter().any(is_down)
         };
-        let after = stripes();
+        let after = cluster.stripes();
         overdue.check(&status, &after);
         let throughout = before.iter().filter(|one| is_at_risk(one) && after.contains(one)).count();
         if status.stripes.at_risk < throughout as u64 {

@@ -24,6 +24,7 @@ use super::handover::Serving;
 use super::kernel::SimKernel;
 use super::mount_setup::MountSetup;
 use super::store::SimStore;
+use super::tiers::FastServers;
 use crate::client::journal::Journal;
 use crate::client::{self, Fs, janitor};
 use crate::env::random::Random;
@@ -40,7 +41,7 @@ use crate::monitor::raft::offline;
 use crate::monitor::store::{Read, Store};
 use crate::node::{create, run_monitor, run_server};
 use crate::tools::admin::{Admin, payload};
-use crate::types::{Ino, SessionId, Width};
+use crate::types::{Ino, SessionId, StripeId, StripeRecord, Width};
 use crate::wire::admin::{Request, Response};
 use crate::{monitor, server};
 
@@ -55,6 +56,9 @@ pub(super) struct Shape {
     pub(super) servers: u16,
     /// Further servers, which are switched off until [`Host::end_outage`].
     pub(super) spare_servers: u16,
+    pub(super) fast: FastServers,
+    /// If false, no janitor runs until [`Cluster::start_janitors`].
+    pub(super) has_janitor: bool,
     pub(super) mounts: u16,
     pub(super) data: u8,
     pub(super) parity: u8,
@@ -92,6 +96,7 @@ pub(super) struct HostState {
     pub(super) has_rotted: bool,
     pub(super) has_been_full: bool,
     has_been_down: bool,
+    lacks_janitor: bool,
     /// An administrator removes the machine's server or monitor, so its process may exit.
     pub(super) is_leaving: bool,
     pub(super) store: Arc<SimStore>,
@@ -120,6 +125,8 @@ impl Shape {
         monitors: 1,
         servers: 3,
         spare_servers: 0,
+        fast: FastServers::roomy(0),
+        has_janitor: true,
         mounts: 2,
         data: 2,
         parity: 1,
@@ -130,7 +137,7 @@ impl Shape {
 
     /// The names of all machines.
     pub(super) fn machines(self) -> Vec<String> {
-        let servers = self.servers + self.spare_servers;
+        let servers = self.servers + self.spare_servers + self.fast.count;
         let roles = [("monitor", self.monitors), ("server", servers), ("mount", self.mounts)];
         let named =
             |(role, count): (&'static str, u16)| (1..=count).map(move |n| format!("{role}-{n}"));
@@ -164,10 +171,11 @@ impl Shape {
         let address = |number| servers[number as usize - 1].address();
         create::add_servers(
             dir,
-            (self.servers + self.spare_servers).into(),
+            (self.servers + self.spare_servers + self.fast.count).into(),
             str::to_owned,
             address,
         )?;
+        self.configure_fast_servers(dir)?;
         begun.found(dir, None)?;
         make_dir(&dir.run(), 0o755)
     }
@@ -181,6 +189,7 @@ impl Cluster {
         let host = |(name, number): (String, u32)| Host::new(&name, number, &dir);
         let hosts = Vec::from_iter(shape.machines().into_iter().zip(1..).map(host));
         shape.configure(&dir, &hosts)?;
+        hosts.iter().for_each(|host| host.state.lock().lacks_janitor = !shape.has_janitor);
         let first_spare = usize::from(shape.monitors + shape.servers);
         let spares = first_spare..first_spare + usize::from(shape.spare_servers);
         let used = hosts.iter().enumerate().filter(|(at, _)| !spares.contains(at));
@@ -211,6 +220,16 @@ impl Cluster {
             disks.push((id, host.machine.disk(&self.dir.of(&monitor.name).join("raft"))));
         }
         durability::watch(newest, disks);
+    }
+
+    /// Starts the janitors, if the cluster began without them.
+    pub(super) fn start_janitors(&self) {
+        for host in self.of_role("monitor") {
+            let lacked = std::mem::take(&mut host.state.lock().lacks_janitor);
+            if lacked && host.is_running() {
+                host.supervise(|host, _| host.run_janitor());
+            }
+        }
     }
 
     /// Allows encrypted volumes.
@@ -257,10 +276,18 @@ impl Cluster {
         ask(newest.expect("a cluster has a monitor"))
     }
 
-    /// Returns true if a disk has been full, and too few other servers have stayed up for the
+    /// The live stripes.
+    pub(super) fn stripes(&self) -> Vec<StripeRecord> {
+        let found = self.newest(|state| query::live_stripes(state, StripeId(0), usize::MAX));
+        found.expect("it is in memory").0.into_iter().map(|(stripe, _)| stripe).collect()
+    }
+
+    /// Returns true if a main server has been full, and too few others have stayed up for the
     /// parity.
     pub(super) fn may_have_lacked_space(&self) -> bool {
-        let states = Vec::from_iter(self.of_role("server").map(|host| host.state.lock()));
+        let states = Vec::from_iter(
+            self.shape.main_servers().iter().map(|name| self.host(name).state.lock()),
+        );
         let usable = states.iter().filter(|state| !state.has_been_full && !state.has_been_down);
         states.iter().any(|state| state.has_been_full) && usable.count() <= self.shape.parity.into()
     }
@@ -367,7 +394,9 @@ impl Host {
         match self.machine.name.split_once('-') {
             Some(("monitor", _)) => {
                 self.supervise(|host, _| host.run_monitor());
-                self.supervise(|host, _| host.run_janitor());
+                if !self.state.lock().lacks_janitor {
+                    self.supervise(|host, _| host.run_janitor());
+                }
             }
             Some(("server", _)) => self.supervise(|host, _| host.run_server()),
             _ => self.supervise(Self::run_mount),

@@ -37,6 +37,7 @@ mod scenarios;
 mod search;
 mod setup;
 mod store;
+mod tiers;
 
 use crate::env::system::allocator::Allocator;
 

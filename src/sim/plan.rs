@@ -3,7 +3,8 @@
 //! Each seed switches off about half of the kinds of calls and faults, so that the others meet more
 //! often (swarm testing; Groce et al., 2012). It also picks one kind of day: a storm of
 //! overlapping faults, mounts that stay away, single faults that must not delay any call for long,
-//! clients that become read-only, a reader that falls silent, or an upgrade.
+//! clients that become read-only, a reader that falls silent, or an upgrade. Every third seed has
+//! fast servers, unless it begins at an older level.
 
 use std::fmt;
 
@@ -13,9 +14,12 @@ use super::cluster::Shape;
 use super::faults::{Fault, FlushFault, Kind};
 use super::mount_setup::MountSetup;
 use super::programs::Spec;
+use super::tiers::FastServers;
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
-use crate::env::sim::marks::{MARKS, PLACED, RECOVERS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE};
+use crate::env::sim::marks::{
+    MARKS, MOVES_DOWN, PLACED, RECOVERS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
+};
 
 /// Faults begin within this time after the cluster is ready.
 pub(super) const FAULTS_MS: u64 = 20_000;
@@ -48,6 +52,8 @@ pub(super) struct Plan {
     pub(super) faults: Vec<Timed>,
     /// The machine that follows the change feed, while an administrator runs `who` and `top`.
     pub(super) observer: Option<String>,
+    /// These servers are full for a while after the programs, whose writes could otherwise fail.
+    pub(super) full_at_the_end: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -75,7 +81,15 @@ impl Plan {
         let day = random.below(10);
         let (has_reader, held_level) = (day >= 8, (day == 9).then(|| pick(random, &[3, 4])));
         let shape = Shape { monitors, servers, mounts, data, parity, is_encrypted, ..Shape::SMALL };
-        let shape = Shape { has_reader, held_level, ..shape };
+        let mut shape = Shape { has_reader, held_level, ..shape };
+        if seed % 3 == 1 && held_level.is_none() {
+            shape.fast = FastServers {
+                count: pick(random, &[1, 2, 3, 3, servers, servers, servers + 1]),
+                capacity_bytes: pick(random, &[512 << 10, 2 << 20, 4 << 20, 64 << 20]),
+                packs_bytes: pick(random, &[256 << 10, 1 << 20, 1 << 20, 64 << 20]),
+            };
+            shape.has_janitor = random.below(3) > 0;
+        }
         let weather = Weather { random, shape };
         let (mut faults, bound_ms) = match day {
             0 if monitors > 1 && servers > 2 => {
@@ -120,9 +134,28 @@ impl Plan {
         if may_stall && monitors > 1 && random.below(3) == 0 {
             faults.extend(weather.unflushed_entries((4..7).contains(&day)));
         }
+        let mut full_at_the_end = Vec::new();
+        if shape.fast.count > 0 {
+            faults.iter_mut().for_each(|timed| weather.spread(&mut timed.fault));
+            if may_stall {
+                faults.extend(weather.descents());
+            }
+            let all = weather.all("server");
+            full_at_the_end = pick(random, &[Vec::new(), about_half(random, &all), all]);
+        }
         faults.sort_by_key(|fault| fault.at_ms);
         let observer = (random.below(3) == 0).then(|| weather.one("mount"));
-        Self { seed, shape, has_small_sizes, bound_ms, mounts, programs, faults, observer }
+        Self {
+            seed,
+            shape,
+            has_small_sizes,
+            bound_ms,
+            mounts,
+            programs,
+            faults,
+            observer,
+            full_at_the_end,
+        }
     }
 }
 
@@ -168,7 +201,8 @@ impl Weather<'_> {
     /// The volumes get a class that may have too few servers for their parity, and a server that
     /// the cluster can spare is removed. `others` are the faults so far.
     fn reorganization(&self, others: &[Timed]) -> Vec<Timed> {
-        let (random, mut faults, mut servers) = (self.random, Vec::new(), self.all("server"));
+        let (random, mut faults, mut servers) =
+            (self.random, Vec::new(), self.shape.main_servers());
         let of_kind = |kind| others.iter().map(|it| &it.fault).filter(move |it| it.kind == kind);
         let has_spare = self.shape.servers > u16::from(self.shape.data + self.shape.parity);
         // At most one fault destroys data.
@@ -176,7 +210,8 @@ impl Weather<'_> {
         let removal = self.on_a_server(if may_lose { Kind::Lose } else { Kind::Remove });
         // Undoing a drain of the same server would cancel the removal.
         let is_drained = of_kind(Kind::Drain).any(|it| it.machines == removal.fault.machines);
-        if has_spare && !is_drained && random.below(2) == 0 {
+        let is_fast = !servers.contains(&removal.fault.machines[0]);
+        if (has_spare || is_fast) && !is_drained && random.below(2) == 0 {
             servers.retain(|name| !removal.fault.machines.contains(name));
             faults.push(Timed { lasts_ms: pick(random, &[10, 3000, 16_000]), ..removal });
         }
@@ -187,6 +222,36 @@ impl Weather<'_> {
             faults.push(Timed { at_ms: random.below(FAULTS_MS), mark: None, lasts_ms, fault });
         }
         faults
+    }
+
+    /// May extend a fault of one server to the other server of its failure domain.
+    fn spread(&self, fault: &mut Fault) {
+        use Kind::*;
+        if !matches!(fault.kind, Class | Drain | Remove | Lose) && self.random.below(2) == 0 {
+            let is_hit = |pair: &[String; 2]| pair.iter().any(|it| fault.machines.contains(it));
+            let hit = Vec::from_iter(self.shape.pairs().filter(is_hit).flatten());
+            fault.machines.retain(|name| !hit.contains(name));
+            fault.machines.extend(hit);
+        }
+    }
+
+    /// Fast servers fill up or hang, and machines crash while shards move down.
+    fn descents(&self) -> Vec<Timed> {
+        use Kind::*;
+        let random = self.random;
+        let fault = |_| {
+            let kind = pick(random, &[FullDisk, Pause, Kill, PowerCut, PowerCutInJob]);
+            let (mark, machines) = match kind {
+                FullDisk | Pause => (None, about_half(random, &self.shape.fast_servers())),
+                _ => (
+                    Some(MOVES_DOWN.to_owned()),
+                    vec![pick(random, &[LEADER.to_owned(), self.one("server")])],
+                ),
+            };
+            let (at_ms, lasts_ms) = (random.below(FAULTS_MS), pick(random, &DURATIONS_MS[..5]));
+            Timed { at_ms, mark, lasts_ms, fault: Fault { kind, machines, peers: Vec::new() } }
+        };
+        (0..random.below(4)).map(fault).collect()
     }
 
     /// Moves a short fault into a window in which a mount has something unsaved, and returns a
@@ -463,6 +528,10 @@ impl fmt::Display for Plan {
             f,
             "seed {seed}: monitors {monitors}, servers {servers}, mounts {mounts}, stripes {data}+{parity}{sizes}{encrypted}"
         )?;
+        if let Shape { fast: fast @ FastServers { count: 1.., .. }, has_janitor, .. } = self.shape {
+            let full = &self.full_at_the_end;
+            writeln!(f, "  {fast:?}, janitor: {has_janitor}, full at the end: {full:?}")?;
+        }
         if let Some(reader) = self.shape.reader() {
             writeln!(f, "  {reader} only reads")?;
         }

@@ -13,7 +13,7 @@ use super::faults::Fault;
 use super::history::History;
 use super::plan::{FAULTS_MS, LEADER, MARKED, Plan, Timed};
 use super::programs::{Program, Spec};
-use super::{observer, setup};
+use super::{observer, setup, tiers};
 use crate::env::sim::run::{enter, simulate_as};
 use crate::env::sim::{marks, world};
 use crate::types::Ino;
@@ -44,6 +44,9 @@ pub(super) fn run(plan: Plan) -> ! {
         };
         let (programs, ()) = work(cluster, home, &plan.programs, bound, script).await;
         checks::check_secrets(cluster);
+        tiers::check_at_rest(cluster).await;
+        // Only a janitor restores the parity of stripes that were written during an outage.
+        cluster.start_janitors();
         sleep(JANITOR_TIME).await;
         let reached = std::mem::take(&mut *world::get().reached.lock());
         checks::wait_for_newest_level(cluster).await;
@@ -55,6 +58,8 @@ pub(super) fn run(plan: Plan) -> ! {
             in_time(program, program.finish(&cluster.mount(1))).await;
             program.judge();
         }
+        // A shortage deletes temporary snapshots, so it comes after the last read.
+        tiers::check_while_full(cluster, &plan.full_at_the_end).await;
         checks::check_leaks(cluster).await;
         world::get().marks.print();
         reached

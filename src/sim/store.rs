@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use super::checker::Checker;
 use super::durability;
 use crate::env::random::Random;
-use crate::monitor::namespace::check::rewrites::lost_parity;
+use crate::monitor::namespace::check::rewrites::{lost_parity, moved_up};
 use crate::monitor::store::memory::MemoryStore;
 use crate::monitor::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError, prefix_end};
 
@@ -47,6 +47,9 @@ impl Store for SimStore {
     fn write(&self, batch: &Batch) -> Result<(), StoreError> {
         if let Some(loss) = lost_parity(&self.visible, batch)? {
             Checker::Redundancy.fail(loss);
+        }
+        if let Some(what) = moved_up(&self.visible, batch)? {
+            Checker::Tiers.fail(what);
         }
         self.unsaved.lock().push(batch.clone());
         self.visible.write(batch)?;

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use crate::env::disk::{Access, DirItem, Disk, DiskFile, DiskSpace};
 
 const SECTOR: usize = 512;
+const PAGE: usize = 4096;
 
 /// A disk in memory. Clones are the same disk.
 #[derive(Clone)]
@@ -43,6 +44,7 @@ struct State {
     steps: u64,
     syncs: u64,
     opens: u64,
+    bytes_read: u64,
     is_sync_lost: bool,
     /// The unreadable directories, each with the errno that it returns.
     bad_dirs: BTreeMap<String, i32>,
@@ -93,6 +95,7 @@ impl SimDisk {
                 steps: 0,
                 syncs: 0,
                 opens: 0,
+                bytes_read: 0,
                 is_sync_lost: false,
                 bad_dirs: BTreeMap::new(),
                 capacity,
@@ -145,6 +148,12 @@ impl SimDisk {
     #[cfg(test)]
     pub(crate) fn opens(&self) -> u64 {
         self.state.lock().opens
+    }
+
+    /// How many bytes were read since the disk was made.
+    #[cfg(test)]
+    pub(crate) fn bytes_read(&self) -> u64 {
+        self.state.lock().bytes_read
     }
 
     /// Returns the path of a file that contains this text.
@@ -562,6 +571,7 @@ impl DiskFile for Handle {
     }
 
     fn read(&self, offset: u64, length: usize) -> io::Result<Bytes> {
+        self.disk.state.lock().bytes_read += length as u64;
         self.with(false, |file, _| {
             let from = offset as usize;
             if file.bad.iter().any(|bad| (from..from + length).contains(bad)) {
@@ -635,6 +645,21 @@ impl DiskFile for Handle {
             file.seen.extend_from_slice(from_disk);
             Ok(())
         })
+    }
+
+    /// Every readable page of zeros is a hole, as on a filesystem that compresses.
+    fn next_data(&self, offset: u64) -> std::ops::Range<u64> {
+        let found = self.with(false, |file, _| {
+            let is_hole = |at: &usize| {
+                file.seen[*at..].starts_with(&[0; PAGE])
+                    && !file.bad.iter().any(|bad| (*at..at + PAGE).contains(bad))
+            };
+            let mut pages = (offset as usize..file.seen.len()).step_by(PAGE);
+            let ends = [pages.find(|at| !is_hole(at)), pages.find(is_hole)];
+            Ok(ends.map(|at| at.map_or(u64::MAX, |at| at as u64)))
+        });
+        // The next read reports the error.
+        found.map_or(offset..u64::MAX, |[start, end]| start..end)
     }
 
     fn punch(&self, offset: u64, length: u64) -> io::Result<()> {

@@ -17,6 +17,7 @@ pub(crate) const LEASE_EXPIRED: &str = "a proposal waits for a majority";
 pub(crate) const VOTERS_CHANGE: [&str; 2] =
     ["the voters begin to change", "a joint membership is applied"];
 
+pub(crate) const MOVES_DOWN: &str = "shards move down";
 pub(crate) const RECOVERS: &str = "a mount begins to recover";
 pub(crate) const DATA_PARKED: &str = "data is parked";
 pub(crate) const NAME_LOST: &str = "a name is lost";
@@ -80,7 +81,7 @@ pub(crate) const MARKS: &[&str] = &[
     "an extent map is evicted",
     "a spare server takes a shard",
     "a server is full",
-    "shards move down",
+    MOVES_DOWN,
     "a fast stripe falls back to the main servers",
     "a shard is rebuilt",
     "a torn shard is dropped",

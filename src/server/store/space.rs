@@ -181,4 +181,15 @@ mod tests {
         disk.open("0", Access::Direct).unwrap().write(0, &vec![1; IMAGE as usize]).unwrap();
         assert_eq!(disk.space().unwrap(), left, "what is written was counted before");
     }
+
+    #[test]
+    fn a_fast_server_leaves_a_fifth_free_and_yields_to_other_programs() {
+        let disk = SimDisk::new(100 << 30);
+        let fast = Capacity::new(Limits { capacity: None, fast_packs: Some(1) });
+        let file = disk.create("all files", Access::Direct).unwrap();
+        for (others_gib, capacity_gib) in [(0, 80), (75, 5), (90, 0)] {
+            file.preallocate((10 + others_gib) << 30).unwrap();
+            assert_eq!(fast.capacity_bytes(&disk, 10 << 30, 1).unwrap(), capacity_gib << 30);
+        }
+    }
 }

@@ -684,3 +684,30 @@ fn formats_of_a_servers_files_are_those_of_their_level() {
     ];
     check("server/store/formats.table", &found);
 }
+
+#[test]
+fn a_scan_reads_neither_holes_nor_any_byte_twice() {
+    let (disk, store) = empty_store();
+    put_all(&store, 1..=12, SMALL);
+    store.delete(&[1, 2, 4, 5, 6, 7, 8, 11, 12].map(id));
+    let (file, before) = (disk.open(PLACES[0].1, Access::Cached).unwrap(), disk.bytes_read());
+    assert_eq!(segment::scan(&*file, true).unwrap().images.len(), 3);
+    // The first and the last block may be a header and a seal.
+    assert_eq!(disk.bytes_read() - before, store.amount().1 + 2 * u64::from(BLOCK));
+    assert_eq!(listed(&open(&disk)), [3, 9, 10]);
+}
+
+#[test]
+fn a_fast_server_at_its_limit_on_packs_refuses_only_new_small_shards() {
+    let (disk, limit) = (SimDisk::new(1 << 30), 2 * image(1, SMALL).len() as u64);
+    put_all(&open(&disk), [1], SMALL);
+    let limits = Limits { capacity: None, fast_packs: Some(limit) };
+    let (store, scan) = Store::start(Arc::new(disk), CLUSTER, limits).unwrap();
+    scan.map_or(Ok(()), |scan| scan.finish(&store)).unwrap();
+    let put = |stripe, length| store.put_new(id(stripe), &image(stripe, length)).err();
+    assert_eq!([put(2, SMALL), put(3, SMALL), put(4, LARGE)], [None, Some(Refusal::Full), None]);
+    store.delete(&[id(1), id(4)]);
+    assert_eq!(store.packs_usage().unwrap().used_bytes, limit / 2);
+    assert_eq!(put(3, SMALL), None);
+    put_all(&store, [5], SMALL);
+}

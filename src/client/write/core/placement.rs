@@ -361,4 +361,23 @@ mod tests {
         assert!(counts[&3] < 900, "{counts:?}");
         assert!((4..=12).all(|id| counts[&id] > 900), "{counts:?}");
     }
+
+    #[test]
+    fn a_fast_stripe_has_full_parity_and_fits_on_the_main_servers() {
+        let mut map = cluster(6, 2, 1);
+        map.servers[3..].iter_mut().for_each(|server| server.class = StorageClass::FAST);
+        map.volumes[0].min_copies = 1;
+        let fast = |map: &PlacementMap, avoided: &[u64], full: &[u64]| {
+            let without = Without { avoided: ids(avoided), full: ids(full) };
+            let (width, servers) = choose_fast(map, &map.volumes[0], &without, StripeId(5), 8192)?;
+            assert!(servers.iter().all(|server| map.is_fast(*server)));
+            Some((width.data, width.parity))
+        };
+        assert_eq!(fast(&map, &[], &[]), Some((2, 1)));
+        assert_eq!([fast(&map, &[4], &[]), fast(&map, &[], &[1])], [Some((1, 1)); 2]);
+        assert_eq!([fast(&map, &[4], &[5]), fast(&map, &[], &[1, 2])], [None; 2]);
+        assert_eq!(widths(&map, &[1, 2, 3], 8192), None, "other stripes never use fast servers");
+        map.volumes[0].class = "ssd".parse().unwrap();
+        assert_eq!(fast(&map, &[], &[]), None);
+    }
 }

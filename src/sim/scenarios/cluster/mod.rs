@@ -5,6 +5,7 @@ mod containers;
 mod costs;
 mod crashes;
 mod damage;
+mod fast_servers;
 mod files;
 mod in_flight;
 mod janitor;

@@ -363,3 +363,56 @@ fn a_failed_move_out_of_a_crowded_domain_is_retried() {
     assert_eq!(plan.progress(at(200)).shards_without_place, 0);
     assert!(look_for_crowds(&mut plan, &hosts, at(300)).is_none(), "all is well");
 }
+
+/// Server 2 is fast and holds this many of 100 GiB. Server 4 is in its machine.
+fn with_fast_server(used_gib: u64) -> (Plan, [Host; 5]) {
+    let mut hosts = [host(1, 1), host(2, 2), host(3, 3), host(4, 2), host(5, 5)];
+    hosts[1].entry.class = StorageClass::FAST;
+    hosts[1].usage = Usage { used_bytes: used_gib << 30, capacity_bytes: 100 << 30 };
+    let mut plan = Plan::default();
+    plan.descent.heard(ServerId(2), Usage { used_bytes: 0, capacity_bytes: 1 << 30 }, &[]);
+    (plan, hosts)
+}
+
+/// Offers 40 shards to a descent, if one is due. The odd ones are packed and take 8 KiB, and the
+/// others take 4 MiB.
+fn descend(plan: &mut Plan, hosts: &[Host], now: Duration) -> Option<Vec<ShardMove>> {
+    let search = plan.next_descent(hosts, 1, now)?;
+    let mut found = Vec::from_iter((1..=40).map(stripe));
+    found.iter_mut().step_by(2).for_each(|it| it.stripe.length = 8192);
+    Some(plan.descend(search.server, (found, None), hosts, now))
+}
+
+#[test]
+fn the_oldest_shards_move_down_within_their_machine_until_the_lower_mark() {
+    let (mut plan, mut hosts) = with_fast_server(80);
+    assert_eq!(descend(&mut plan, &hosts, at(1)), None);
+    hosts[1].usage = Usage { used_bytes: 81 << 20, capacity_bytes: 100 << 20 };
+    hosts[1].deletes = false;
+    assert_eq!(descend(&mut plan, &hosts, at(1)), None);
+    hosts[1].deletes = true;
+    let oldest = [1, 2, 3, 4, 5, 6].map(shard);
+    let moves = oldest.map(|shard| ShardMove { shard, to: ServerId(4) });
+    assert_eq!(descend(&mut plan, &hosts, at(1)).unwrap(), moves);
+    assert_eq!(descend(&mut plan, &hosts, at(2)), None, "ordered moves count as done");
+    assert_eq!(plan.made(ServerId(4), &oldest, at(3)), oldest);
+    assert_eq!(descend(&mut plan, &hosts, at(4)), None, "the old copies will be deleted");
+}
+
+#[test]
+fn only_packed_shards_move_down_for_the_limit_on_packs() {
+    let (mut plan, hosts) = with_fast_server(1);
+    plan.descent.heard(ServerId(2), Usage { used_bytes: 76 << 10, capacity_bytes: 100 << 10 }, &[]);
+    let moves = [1, 3].map(|id| ShardMove { shard: shard(id), to: ServerId(4) });
+    assert_eq!(descend(&mut plan, &hosts, at(1)).unwrap(), moves);
+}
+
+#[test]
+fn a_descent_without_a_destination_pauses_for_an_hour_or_until_there_is_space() {
+    let (mut plan, mut hosts) = with_fast_server(90);
+    hosts[3..].iter_mut().for_each(|host| host.usage.used_bytes = host.usage.open_bytes());
+    let walks = [1, 3600, 3601].map(|now| descend(&mut plan, &hosts, at(now)));
+    assert_eq!(walks, [Some(Vec::new()), None, Some(Vec::new())]);
+    hosts[4].usage.used_bytes = 0;
+    assert_eq!(descend(&mut plan, &hosts, at(3602)).unwrap()[0].to, ServerId(5));
+}
