@@ -65,8 +65,8 @@ impl Recording {
         }
     }
 
-    /// Returns the changes from the cursor on. Those after the action `stored` are withheld, because
-    /// a lookup would not find them yet.
+    /// Returns the changes from the cursor on. Those after the action `stored` are withheld,
+    /// because a lookup would not find them yet.
     pub(crate) fn page(&self, watched: Watched, cursor: Option<Cursor>, stored: OpSeq) -> Page {
         let end = self.changes.partition_point(|(op, _)| *op <= stored);
         let start = cursor

@@ -65,7 +65,8 @@ struct Inner {
 struct State {
     /// All shards that the monitors currently want rebuilt.
     ordered: BTreeSet<ShardId>,
-    /// The orders that have not been started, each with the number of the message that first had it.
+    /// The orders that have not been started, each with the number of the message that first had
+    /// it.
     wanted: BTreeMap<ShardId, (u64, Restore)>,
     messages: u64,
     /// The rebuilds in progress, each with a flag that is true if it runs as urgent.

@@ -24,7 +24,6 @@ use super::handover::Serving;
 use super::kernel::SimKernel;
 use super::mount_setup::MountSetup;
 use super::store::SimStore;
-use super::tiers::FastServers;
 use crate::client::journal::Journal;
 use crate::client::{self, Fs, janitor};
 use crate::env::random::Random;
@@ -118,6 +117,21 @@ pub(super) struct Mount {
     pub(super) serving: Arc<Serving>,
     pub(super) first_session: SessionId,
     pub(super) setup: MountSetup,
+}
+
+/// Each fast server has its own simulated machine, so that it can fail alone. It shares its failure
+/// domain with a main server, if one is left.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct FastServers {
+    pub(super) count: u16,
+    pub(super) capacity_bytes: u64,
+    pub(super) packs_bytes: u64,
+}
+
+impl FastServers {
+    pub(super) const fn roomy(count: u16) -> Self {
+        Self { count, capacity_bytes: 1 << 30, packs_bytes: 1 << 30 }
+    }
 }
 
 impl Shape {

@@ -1,8 +1,8 @@
 //! Follows the change feed during the faults, and runs `who` and `top` beside it.
 //!
-//! Whenever no command is applied during a poll, its cursor belongs to exactly the newest state. The
-//! changes between two such polls must turn the first state's tree into the second one's, and each
-//! must be possible where it stands.
+//! Whenever no command is applied during a poll, its cursor belongs to exactly the newest state.
+//! The changes between two such polls must turn the first state's tree into the second one's, and
+//! each must be possible where it stands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -10,11 +10,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster::Shape;
+use super::cluster::{FastServers, Shape};
 use super::faults::{Fault, FlushFault, Kind};
 use super::mount_setup::MountSetup;
 use super::programs::Spec;
-use super::tiers::FastServers;
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::env::sim::marks::{

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::checker::Checker;
@@ -22,21 +21,6 @@ use crate::types::limits::BLOCK;
 
 /// Longer than the leader's pause before it repeats a move.
 const QUIET_TIME: Duration = Duration::from_secs(7);
-
-/// Each fast server has its own simulated machine, so that it can fail alone. It shares its failure
-/// domain with a main server, if one is left.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct FastServers {
-    pub(super) count: u16,
-    pub(super) capacity_bytes: u64,
-    pub(super) packs_bytes: u64,
-}
-
-impl FastServers {
-    pub(super) const fn roomy(count: u16) -> Self {
-        Self { count, capacity_bytes: 1 << 30, packs_bytes: 1 << 30 }
-    }
-}
 
 impl Shape {
     /// The fast servers have the highest numbers.

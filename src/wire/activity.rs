@@ -9,8 +9,8 @@
 //!      │ ◀── the last reports │ ◀─────────── Report::Load    │ each second
 //! ```
 //!
-//! None of them takes or recalls a lease, or writes to the log. Reports carry no file names, because
-//! those may be encrypted.
+//! None of them takes or recalls a lease, or writes to the log. Reports carry no file names,
+//! because those may be encrypted.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;

@@ -73,7 +73,8 @@ impl Activity {
         }
     }
 
-    /// Counts a call while a viewer asks. Thread 0 is the kernel, which acts for the handle's opener.
+    /// Counts a call while a viewer asks. Thread 0 is the kernel, which acts for the handle's
+    /// opener.
     pub(crate) fn count(
         &self,
         (thread, uid): (u32, Option<u32>),

@@ -229,8 +229,8 @@ impl Placer {
         placement::choose_fast(&map, map.volume(wanted.volume)?, &without, id, wanted.length)
     }
 
-    /// Chooses main servers for a stripe, excluding those in `tried`. Servers that are presumed full
-    /// are included if the stripe would otherwise be narrower or could not be placed.
+    /// Chooses main servers for a stripe, excluding those in `tried`. Servers that are presumed
+    /// full are included if the stripe would otherwise be narrower or could not be placed.
     fn choose(&self, wanted: Wanted, id: StripeId, tried: &[ServerId]) -> Choice {
         let map = self.session.placement();
         let Some(volume) = map.volume(wanted.volume) else {
@@ -454,7 +454,8 @@ struct ClusterView<'a> {
 
 impl Cluster for ClusterView<'_> {
     fn spare(&self, kept: &[ServerId], tried: &[ServerId]) -> Option<ServerId> {
-        // Beside shards on SSDs, one on a hard disk would look late. So the whole stripe goes there.
+        // Beside shards on SSDs, one on a hard disk would look late. So the whole stripe goes
+        // there.
         if self.wanted.tier == Tier::Fast {
             return None;
         }

@@ -1,8 +1,8 @@
 //! Describes applied operations for the [change feed](crate::wire::feed).
 //!
-//! Each operation is described from the state right after it, so its paths are those of that moment.
-//! The descriptions stay in the transaction, and are dropped with it if it is refused. This module
-//! only reads, so a monitor that records reaches the same state as the others.
+//! Each operation is described from the state right after it, so its paths are those of that
+//! moment. The descriptions stay in the transaction, and are dropped with it if it is refused. This
+//! module only reads, so a monitor that records reaches the same state as the others.
 
 use std::collections::BTreeSet;
 

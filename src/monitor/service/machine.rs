@@ -1,4 +1,5 @@
-//! The state machine that Raft runs: the namespace, with a stopwatch for sweeps and the change feed.
+//! The state machine that Raft runs: the namespace, with a stopwatch for sweeps and the change
+//! feed.
 //!
 //! The leader paces sweeps by the time that applying them takes. It cannot infer that time from a
 //! commit's latency, most of which is spent waiting for disks and the network.

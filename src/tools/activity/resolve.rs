@@ -165,8 +165,8 @@ impl Resolver<'_> {
     }
 }
 
-/// Returns the inode of a bind mount or of the working directory, unless it is the mount's root. The
-/// kernel answers from its own memory.
+/// Returns the inode of a bind mount or of the working directory, unless it is the mount's root.
+/// The kernel answers from its own memory.
 fn pinned_inode(path: &Path) -> Option<Ino> {
     let path = CString::new(path.as_os_str().as_bytes()).ok()?;
     // A `struct file_handle`: the length, the type, the inode number and its generation.

@@ -85,7 +85,8 @@ impl Who {
     /// Returns the rows, with the longest wait first.
     ///
     /// A mount's answer replaces its stored locks on the files for which it lists any. The stored
-    /// locks of a delegated file are outdated, so they appear only if the answer may lack that file.
+    /// locks of a delegated file are outdated, so they appear only if the answer may lack that
+    /// file.
     pub(crate) fn rows(&self) -> Vec<(&Mount, &Use)> {
         let (mut rows, mut locked) = (Vec::new(), BTreeSet::<(SessionId, Ino)>::new());
         for (session, mount) in &self.0.mounts {

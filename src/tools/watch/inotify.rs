@@ -2,8 +2,8 @@
 //!
 //! A *touch* removes an attribute that no file has. The mount replies with success and changes
 //! nothing, and the kernel raises IN_ATTRIB. No call here can change a file, whichever process
-//! receives it after a crash or an upgrade. `docs/internals/design.md` explains why no other kind of
-//! event is safe to raise.
+//! receives it after a crash or an upgrade. `docs/internals/design.md` explains why no other kind
+//! of event is safe to raise.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;

@@ -1,7 +1,7 @@
 //! Follows the [change feed](crate::wire::feed) of a directory through its mount.
 //!
-//! [`inotify`] turns the changes into events for this machine's programs, in the [`batch`]es and the
-//! order that those programs need.
+//! [`inotify`] turns the changes into events for this machine's programs, in the [`batch`]es and
+//! the order that those programs need.
 
 mod batch;
 pub(crate) mod inotify;

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! Each fast server has its own cursor and its own share of the orders, because a pass of the
-//! [`plan`](super::plan) can take days. A shard counts as gone from the moment of its order, because
-//! the server reports the free space only when it has deleted its copy.
+//! [`plan`](super::plan) can take days. A shard counts as gone from the moment of its order,
+//! because the server reports the free space only when it has deleted its copy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -97,8 +97,8 @@ impl Descent {
         }
     }
 
-    /// Returns the search of the next fast server that is too full. `revision` rises when the servers
-    /// change, and `is_ordered` says whether a shard's order still stands.
+    /// Returns the search of the next fast server that is too full. `revision` rises when the
+    /// servers change, and `is_ordered` says whether a shard's order still stands.
     pub(super) fn next(
         &mut self,
         hosts: &[Host],

@@ -513,10 +513,10 @@ impl Plan {
 
     /// Chooses the server on which to rebuild a shard.
     ///
-    /// The shard stays on its server if that is healthy and not fast. Otherwise it goes to a healthy
-    /// server of the volume's class, in a domain without another shard of the stripe. Servers with
-    /// more free space are chosen more often. As a last resort, a lost shard stays on its server even
-    /// if that is fast, or another shard is in the same domain.
+    /// The shard stays on its server if that is healthy and not fast. Otherwise it goes to a
+    /// healthy server of the volume's class, in a domain without another shard of the stripe.
+    /// Servers with more free space are chosen more often. As a last resort, a lost shard stays on
+    /// its server even if that is fast, or another shard is in the same domain.
     fn place(
         &self,
         impaired: &Impaired,
