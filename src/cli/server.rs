@@ -216,7 +216,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
                 let is_main = |name: &String| {
                     servers.iter().any(|it| it.name == *name && it.storage_class().is_main())
                 };
-                let main = Vec::from_iter(names.iter().cloned().filter(is_main));
+                let main = Vec::from_iter(names.iter().filter(|name| is_main(name)).cloned());
                 let names = if main.is_empty() { names } else { &main };
                 change(admin, name, names, changes).await?;
                 each(names, |name| match *class {

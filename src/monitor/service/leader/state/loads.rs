@@ -77,10 +77,10 @@ impl Loads {
             }
             match by {
                 Grouping::Program | Grouping::User => {
-                    add(Source::Other, None, report.other_programs)
+                    add(Source::Other, None, report.other_programs);
                 }
                 Grouping::Machine => {
-                    add(Source::Machine(machine.clone()), None, report.other_programs)
+                    add(Source::Machine(machine.clone()), None, report.other_programs);
                 }
                 Grouping::File => {
                     report

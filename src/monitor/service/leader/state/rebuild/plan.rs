@@ -638,7 +638,7 @@ impl Plan {
                     Purpose::Healing => self.healed.note(order.bytes, now),
                     Purpose::Balance => self.evened.note(order.bytes, now),
                     Purpose::Descent => {
-                        self.descent.copied(server_of(&order.restore.stripe, *shard), *shard, now)
+                        self.descent.copied(server_of(&order.restore.stripe, *shard), *shard, now);
                     }
                 }
                 self.stalls.clear(server);
