@@ -396,8 +396,10 @@ impl MetadataCache {
     /// Records that the kernel is being given these attributes, and returns their `attr_valid`.
     pub fn attr_timeout(&mut self, attr: &Attr, now: Duration, lease_end: Duration) -> Duration {
         let until = lease_end.min(now + KERNEL_TIMEOUT);
+        // A deferred operation that has overtaken a reply raises only the ctime.
+        let is_current = |cached: &Attr| cached.birth == attr.birth && cached.ctime <= attr.ctime;
         match self.inodes.get_mut(&attr.ino) {
-            Some(inode) if inode.attr.as_ref().is_some_and(|is| is.birth == attr.birth) => {
+            Some(inode) if inode.attr.as_ref().is_some_and(is_current) => {
                 inode.attr_until = inode.attr_until.max(until);
                 until.saturating_sub(now)
             }

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::types::{DataVersion, FileKind, OpSeq, Timestamp, VolumeId};
-use crate::wire::mutations::{Create, Removed, RenameMode};
+use crate::wire::mutations::{AttrChanges, Create, HeldAttrs, Removed, RenameMode};
 use crate::wire::queries::DirEntry;
 
 const NOW: Duration = Duration::from_secs(100);
@@ -103,6 +103,17 @@ fn an_answer_that_a_recall_has_overtaken_teaches_nothing() {
     assert_eq!(unused_leases, [(FILE, LeaseStamp(5))], "its lease is of no use");
     fill(&mut cache, &lookup("f"), &found(2));
     assert_eq!(cache.get(&lookup("f")), Some(found(2)));
+}
+
+#[test]
+fn the_kernel_keeps_no_reply_that_a_deferred_chmod_has_overtaken() {
+    let (mut cache, old) = (MetadataCache::default(), attr(FILE, 1));
+    fill(&mut cache, &lookup("f"), &found(1));
+    let changes = AttrChanges { mode: Some(0o600), ..AttrChanges::default() };
+    cache.set(&HeldAttrs { ino: FILE, changes, ctime: old.ctime.next() });
+    assert_eq!(cache.attr_timeout(&old, NOW, LATER), Duration::ZERO);
+    let new = cache.attr(FILE).unwrap().clone();
+    assert_eq!(cache.attr_timeout(&new, NOW, LATER), KERNEL_TIMEOUT);
 }
 
 #[test]
