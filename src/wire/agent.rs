@@ -33,7 +33,7 @@ pub(crate) enum Request {
     /// Run the notification program once. For administrators. Answered by [`Response::Notified`].
     /// Level 5.
     TestNotification,
-    /// Describe those of these processes that have their inode open. For monitors. Answered by
+    /// Describe each listed process that has its inode open. For monitors. Answered by
     /// [`Response::Holders`]. Level 5.
     Holders(BTreeMap<u32, Ino>),
 }

@@ -1,4 +1,4 @@
-//! Reads locks, grants and paths for `okapifs who` and `okapifs top`, whoever holds them.
+//! Reads locks, grants and paths for `okapifs who` and `okapifs top`, across all sessions.
 
 use std::collections::BTreeSet;
 

@@ -50,7 +50,7 @@ struct Fast {
     space: Gauge,
     packs: Gauge,
     cursor: StripeId,
-    /// What this walk has met so far.
+    /// Whether this walk has ordered a move.
     has_moved: bool,
     is_stuck: bool,
     /// The pause ends at this time, or when new shards bring the server to this usage.

@@ -651,7 +651,7 @@ impl Plan {
         moves
     }
 
-    /// Returns the total size of those of the shards that have an order.
+    /// Returns the total size of the given shards that have an order.
     pub(crate) fn bytes_ordered(&self, shards: &[ShardId]) -> u64 {
         shards.iter().filter_map(|shard| self.orders.get(shard)).map(|order| order.bytes).sum()
     }
