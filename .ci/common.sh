@@ -59,6 +59,8 @@ command -v mkfs.btrfs > /dev/null || missing+=(btrfs-progs)
 [ -x /usr/lib/openssh/sftp-server ] || missing+=(openssh-sftp-server)
 command -v dh > /dev/null || missing+=(debhelper)
 command -v qemu-x86_64 > /dev/null || missing+=(qemu-user)
+# The test hosts run tests/engines/snapshot-controller with the system's Python.
+[ -x /usr/bin/python3 ] || missing+=(python3)
 # promtool alone: its package starts a server, too.
 if ! command -v promtool > /dev/null && command -v apt-get > /dev/null; then
     (
