@@ -7,6 +7,17 @@ provisioner: okapifs
 allowVolumeExpansion: true
 reclaimPolicy: Delete
 ---
+# In this class, only one node at a time can use a ReadWriteOnce claim.
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: okapifs-strict
+provisioner: okapifs
+parameters:
+  single-node: "yes"
+allowVolumeExpansion: true
+reclaimPolicy: Delete
+---
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
@@ -40,6 +51,7 @@ spec:
       containers:
         - name: okapifs
           image: localhost/okapifs:0.3.0
+          # kustomization.yaml replaces --kubelet-dir by position, so add any options at the end.
           command: [okapifs, csi, node, --name=$(NODE_NAME), --ready-port=7079, --kubelet-dir=/var/lib/kubelet]
           env:
             - name: NODE_NAME
@@ -73,6 +85,7 @@ rules:
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
+  - {apiGroups: [""], resources: [nodes], verbs: [get]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
