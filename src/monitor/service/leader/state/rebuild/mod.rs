@@ -13,6 +13,7 @@ pub(crate) use self::plan::{Look, Plan};
 pub(crate) use self::stalls::Stall;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{ShardIndex, StripeRecord};
+use crate::wire::servers::Usage;
 
 /// The maximum number of orders sent to a server at a time, and pending per server on average.
 const ORDERS_EACH: usize = 256;
@@ -22,6 +23,11 @@ const BYTES_EACH: u64 = 128 << 20;
 const LOOKED_AT_MAX: usize = 20_000;
 /// The free space that a destination server must keep, because several shards may arrive at once.
 const ROOM_KEPT: u64 = 2 * STRIPE_BYTES_MAX as u64;
+
+/// Returns true if a server with this usage has enough free space to rebuild shards.
+pub(super) fn has_space_to_rebuild(usage: Usage) -> bool {
+    usage.free_bytes() > ROOM_KEPT
+}
 
 /// The indexes of a stripe's shards.
 fn indexes(stripe: &StripeRecord) -> impl Iterator<Item = ShardIndex> + use<> {

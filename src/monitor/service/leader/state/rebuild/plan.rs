@@ -32,7 +32,7 @@ use super::balance::Balance;
 use super::crowds::{Crowds, Domains};
 use super::descent::{self, Descent, Search};
 use super::stalls::{Stall, Stalls};
-use super::{BYTES_EACH, LOOKED_AT_MAX, ORDERS_EACH, ROOM_KEPT};
+use super::{BYTES_EACH, LOOKED_AT_MAX, ORDERS_EACH, has_space_to_rebuild};
 use crate::monitor::namespace::command::ShardMove;
 use crate::monitor::namespace::query::{Absences, Impaired, Walk};
 use crate::monitor::service::leader::state::servers::Host;
@@ -527,7 +527,7 @@ impl Plan {
         let Impaired { stripe, class, .. } = impaired;
         let before = server_of(stripe, shard);
         let is_crowded = self.is_crowded(stripe, shard, hosts);
-        let is_well = |host: &&Host| host.takes_data && host.usage.free_bytes() > ROOM_KEPT;
+        let is_well = |host: &&Host| host.takes_data && has_space_to_rebuild(host.usage);
         let can_stay = !self.absences.leaving.contains(&before)
             && hosts.iter().filter(is_well).any(|host| host.entry.id == before);
         let is_fast = hosts.iter().any(|host| host.entry.id == before && host.entry.is_fast());

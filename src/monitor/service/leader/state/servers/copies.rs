@@ -8,12 +8,13 @@
 //! registered, that it has the shard. If the named server lacks the shard, it rebuilds it from the
 //! other shards, provided that there are enough.
 //!
-//! If the named server cannot rebuild the shard, because it is away or accepts no data, the shard
-//! must move. The surplus copy may block that move, because a shard is never moved to a server that
-//! has a pending order to delete it. So the copy is deleted if enough other shards remain without
-//! it.
+//! If the named server cannot rebuild the shard, because it is away, is full or accepts no data,
+//! the shard must move. The surplus copy may block that move, because a shard is never moved to a
+//! server that has a pending order to delete it. So the copy is deleted if enough other shards
+//! remain without it.
 
-use super::{Inventory, Server, Servers};
+use super::{Inventory, Servers};
+use crate::monitor::service::leader::state::rebuild::has_space_to_rebuild;
 use crate::types::{ServerId, ServerState, ShardIndex, StripeRecord};
 use crate::wire::shards::ShardId;
 
@@ -57,11 +58,13 @@ impl Servers {
         };
         // A shard whose index the stripe does not have is never read.
         let Some(place) = stripe.shards.get(usize::from(copy.index.0)) else { return true };
-        let named = place.server;
-        let is_made_there = self.servers.get(&named).is_some_and(Server::takes_data);
+        let must_move = self.servers.get(&place.server).is_none_or(|named| {
+            let is_lost = named.missing.contains(&copy);
+            !named.takes_data() || (is_lost && !has_space_to_rebuild(named.usage))
+        });
         let indexes = (0..).map(ShardIndex).take(stripe.shards.len());
         has(copy.index)
-            || (!is_made_there
+            || (must_move
                 && indexes.filter(|index| has(*index)).count() >= usize::from(stripe.width.data))
     }
 

@@ -365,6 +365,27 @@ fn a_shard_that_its_stripe_has_not_may_go() {
 }
 
 #[test]
+fn a_surplus_copy_does_not_block_the_move_of_a_shard_that_a_full_server_has_lost() {
+    let (mut servers, two) = (one_server(), ServerId(2));
+    servers.known(two, &record(EPOCH), at(0));
+    servers.listed(two, EPOCH, shard(0), END, [], at(1));
+    let shards = [ONE, two].map(|server| ShardPlace { server, hash: ShardHash::default() }).into();
+    let (width, codec) = (Width { data: 1, parity: 1 }, Codec::ReedSolomon);
+    let stripe = StripeRecord { id: StripeId(7), width, codec, length: 4096, shards };
+    let [copy, other] = [0, 1].map(|index| ShardId { index: ShardIndex(index), ..shard(7) });
+    let orders = [(copy, Some(stripe))];
+    let mut deleted_after = |server: ServerId, free_bytes: u64, lost: &[ShardId]| {
+        let usage = Usage { used_bytes: (1 << 40) - free_bytes, capacity_bytes: 1 << 40 };
+        servers.heartbeat(server, EPOCH, usage, lost, at(1));
+        servers.may_delete(ServerId(3), &orders)
+    };
+    assert_eq!(deleted_after(ONE, 4 << 20, &[]), [], "the server has not listed its shards yet");
+    assert_eq!(deleted_after(ONE, 1 << 30, &[copy]), [], "the shard is rebuilt in place");
+    assert_eq!(deleted_after(ONE, 4 << 20, &[]), [copy]);
+    assert_eq!(deleted_after(two, 1 << 30, &[other]), [], "the copy may be the only one");
+}
+
+#[test]
 fn a_list_from_before_a_registration_says_nothing() {
     let mut servers = one_server();
     servers.known(ONE, &record(Epoch(2)), at(1));
