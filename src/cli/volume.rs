@@ -453,5 +453,11 @@ fn rows(volumes: &[Volume]) -> Vec<Vec<String>> {
             listed.protected(),
         ]
     }));
+    if volumes.iter().any(|volume| volume.claim.is_some()) {
+        let claims = volumes.iter().map(|volume| volume.claim.as_deref().unwrap_or("-"));
+        for (row, cell) in rows.iter_mut().zip(std::iter::once("CLAIM").chain(claims)) {
+            row.push(cell.to_owned());
+        }
+    }
     rows
 }

@@ -10,6 +10,7 @@ use crate::env::system::renewal::RenewError;
 use crate::env::system::rpc;
 use crate::types::Errno;
 use crate::types::Ino;
+use crate::wire::claims::Hold;
 use crate::wire::metadata::Refusal;
 
 /// A callback that saves the `host:port` addresses of the monitors that the client has reached.
@@ -54,6 +55,8 @@ pub(crate) struct View {
     /// The directory that an earlier process has mounted. It may no longer have the configured
     /// path.
     pub(crate) root: Option<Ino>,
+    /// With a hold, the mount gets no new session once another mount has had the volume.
+    pub(crate) hold: Option<Hold>,
 }
 
 /// The name of the directory that lists snapshots.

@@ -85,14 +85,20 @@ impl Fs {
             Counted::<dyn Monitors>::new(wrap(Arc::clone(&link) as _), &counts);
         close_dead_sessions(&*monitors, &client).await;
         let clock: Arc<dyn Clock> = Arc::new(SleeplessClock);
-        let (session, lost) =
-            Session::open(Arc::clone(&monitors), clock, client, Journal::create()).await?;
+        let (session, lost) = Session::open(
+            Arc::clone(&monitors),
+            clock,
+            client,
+            view.hold.clone(),
+            Journal::create(),
+        )
+        .await?;
         let fs = Self::assemble(config, memory, session, (monitors, counts), notices, lost);
         fs.attach_through(&link, None);
         match fs.start(view, run_lock).await {
             Ok(()) => Ok(fs),
             Err(error) => {
-                fs.session.close().await;
+                fs.session.end().await;
                 Err(error)
             }
         }
@@ -115,8 +121,13 @@ impl Fs {
         maintain(&config, renewal(&config), &link);
         let monitors: Arc<dyn Monitors> =
             Counted::<dyn Monitors>::new(Arc::clone(&link) as _, &counts);
-        let (session, lost) =
-            Session::from_journal(Arc::clone(&monitors), Arc::new(SleeplessClock), client, journal);
+        let (session, lost) = Session::from_journal(
+            Arc::clone(&monitors),
+            Arc::new(SleeplessClock),
+            client,
+            view.hold.clone(),
+            journal,
+        );
         let fs = Self::assemble(config, memory, session, (monitors, counts), notices, lost);
         fs.start_again(view, run_lock);
         fs.attach_through(&link, Some(Instant::now() + KERNEL_EXPIRY));
@@ -245,7 +256,7 @@ impl Fs {
             state.grant.recall();
         }
         self.grants.release(held).await;
-        self.session.close().await;
+        self.session.end().await;
     }
 
     /// Builds the client from its parts and starts the background tasks.

@@ -193,9 +193,14 @@ impl Janitor {
         let monitors = Arc::clone(&self.link) as Arc<dyn Monitors>;
         let clock = Arc::new(SystemClock::new());
         // The janitor has nothing to recover when it loses a session.
-        let (session, _) =
-            Session::open(Arc::clone(&monitors), clock, self.client.clone(), Journal::default())
-                .await?;
+        let (session, _) = Session::open(
+            Arc::clone(&monitors),
+            clock,
+            self.client.clone(),
+            None,
+            Journal::default(),
+        )
+        .await?;
         *self.session.lock() = Some(Arc::clone(&session));
         let servers =
             ServerLinks::new(self.credentials.clone(), monitors, Arc::clone(&session.tickets));

@@ -1,13 +1,14 @@
 //! Volumes for Docker, Podman and Kubernetes.
 //!
 //! A container volume is an OkapiFS volume. Each machine has one mount, which outlives the process
-//! that starts it, and containers get bind mounts of its subdirectories.
+//! that starts it, and containers get bind mounts of its subdirectories. In Kubernetes, exclusive
+//! claims and snapshots get mounts of their own.
 //!
 //! | module | job |
 //! |---|---|
 //! | `volumes` | creates, finds, grows and deletes volumes |
 //! | `options` | checks the names and options that users give |
-//! | `shared_mount` | starts, repairs and upgrades the machine's mount |
+//! | `mount` | starts, repairs and upgrades a mount |
 //! | `purge` | removes the files of a deleted volume |
 //! | `calls` | sockets, deadlines and errors for both protocols |
 //! | [`plugin`] | the volume plugin for Docker and Podman |
@@ -19,8 +20,8 @@ mod calls;
 pub(crate) mod csi;
 #[cfg(feature = "kubernetes")]
 pub(crate) mod kubernetes;
+mod mount;
 mod options;
 pub(crate) mod plugin;
 mod purge;
-mod shared_mount;
 mod volumes;

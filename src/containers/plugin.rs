@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 use tokio::net::UnixListener;
 
 use super::calls::{self, Error, within};
+use super::mount::SharedMount;
 use super::options;
-use super::shared_mount::SharedMount;
 use super::volumes::{UPKEEP_INTERVAL, Volumes};
 use crate::env::system::files::{SECRET, write_atomic};
 use crate::host::config::find;

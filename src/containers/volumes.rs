@@ -12,9 +12,9 @@ use anyhow::Context;
 use rustix::io::Errno;
 
 use super::calls::{Error, InProgress, repeat};
+use super::mount::SharedMount;
 use super::options::is_name;
 use super::purge;
-use super::shared_mount::SharedMount;
 use crate::env::system::beneath::{Dir, if_there};
 use crate::host::config::find::Cluster;
 use crate::tools::admin::{self, payload};
@@ -30,20 +30,22 @@ const PURGE_WAIT: Duration = Duration::from_secs(3);
 /// Another machine can remove a new directory before it becomes a volume.
 const CREATE_ATTEMPTS: usize = 3;
 
+type Convert<'a> = &'a dyn Fn(Ino) -> Result<(), Error>;
+
 pub(super) struct Volumes {
     /// Is called each time, because the machine may join a cluster later.
-    cluster: Box<dyn Fn() -> anyhow::Result<Cluster> + Send + Sync>,
-    pub(super) mount: SharedMount,
+    pub(super) cluster: Box<dyn Fn() -> anyhow::Result<Cluster> + Send + Sync>,
+    pub(super) shared: SharedMount,
     purges: InProgress,
 }
 
 impl Volumes {
     pub(super) fn start(
         cluster: impl Fn() -> anyhow::Result<Cluster> + Send + Sync + 'static,
-        mount: SharedMount,
+        shared: SharedMount,
     ) -> anyhow::Result<Arc<Self>> {
         let this =
-            Arc::new(Self { cluster: Box::new(cluster), mount, purges: InProgress::default() });
+            Arc::new(Self { cluster: Box::new(cluster), shared, purges: InProgress::default() });
         for job in [Self::repair_mount, Self::continue_deletions] {
             let this = Arc::clone(&this);
             repeat(UPKEEP_INTERVAL, move || job(&this))?;
@@ -89,6 +91,15 @@ impl Volumes {
         name: &str,
         settings: Settings,
     ) -> Result<(Listing, Volume), Error> {
+        self.create_with(name, &|directory| self.change(directory, Change::Create(settings)))
+    }
+
+    /// Like [`Self::create`]. `convert` turns the empty directory into a volume.
+    pub(super) fn create_with(
+        &self,
+        name: &str,
+        convert: Convert<'_>,
+    ) -> Result<(Listing, Volume), Error> {
         if !is_name(name) {
             return Err(Error::Invalid(format!(
                 "{name:?} is not a valid volume name: use up to 255 letters, digits, _ . and -, beginning with a letter or digit"
@@ -100,7 +111,7 @@ impl Volumes {
             outcome = match listing.volumes.pop() {
                 Some(volume) if volume.state == State::Live => return Ok((listing, volume)),
                 Some(deleted) => self.purge(&listing, &deleted),
-                None => self.try_create(&self.home(&listing)?, name.as_ref(), settings),
+                None => Self::try_create(&self.home(&listing)?, name.as_ref(), convert),
             };
         }
         outcome.and_then(|()| self.find(name))
@@ -135,16 +146,20 @@ impl Volumes {
     /// Opens a directory by its absolute path, or a volume by its name. Follows no symbolic links.
     pub(super) fn open(&self, listing: &Listing, name: &str) -> Result<Dir, Error> {
         let (root, path) = (self.root(listing)?, Path::new(&listing.home).join(name));
-        if_there(root.dir(self.mount.relative(&path, &listing.subtree)?))?
+        if_there(root.dir(self.shared.relative(&path, &listing.subtree)?))?
             .ok_or_else(|| Error::NotFound(name.to_owned()))
     }
 
     /// Returns this machine's path of the directory that holds the volumes. Mounts nothing.
     pub(super) fn local_home(&self, listing: &Listing) -> Result<PathBuf, Error> {
-        Ok(self.mount.path().join(self.mount.relative(listing.home.as_ref(), &listing.subtree)?))
+        Ok(self
+            .shared
+            .mount
+            .path()
+            .join(self.shared.relative(listing.home.as_ref(), &listing.subtree)?))
     }
 
-    fn try_create(&self, home: &Dir, name: &OsStr, settings: Settings) -> Result<(), Error> {
+    fn try_create(home: &Dir, name: &OsStr, convert: Convert<'_>) -> Result<(), Error> {
         let is_new = make_dir(home, name, 0o755)?;
         let dir = if_there(home.dir(name))?.ok_or_else(|| {
             Error::Invalid(format!(
@@ -152,7 +167,7 @@ impl Volumes {
                 home.path_of(name).display()
             ))
         })?;
-        match self.change(inode(&dir)?, Change::Create(settings)) {
+        match convert(inode(&dir)?) {
             Err(Error::Refused(why)) => {
                 // The monitors refuse this if another machine has made it a volume meanwhile.
                 if is_new && let Err(error) = home.remove(name, true) {
@@ -193,20 +208,20 @@ impl Volumes {
     }
 
     fn repair_mount(&self) -> Result<(), Error> {
-        if self.mount.is_dead()? {
+        if self.shared.mount.is_dead()? {
             self.root(&self.list(None)?)?;
         }
-        Ok(self.mount.upgrade()?)
+        Ok(self.shared.mount.upgrade()?)
     }
 
     fn root(&self, listing: &Listing) -> Result<Dir, Error> {
-        self.mount.open(&(self.cluster)()?, &listing.subtree)
+        self.shared.open(&(self.cluster)()?, &listing.subtree)
     }
 
     /// Opens the directory that holds the volumes. The default one is created on first use.
     fn home(&self, listing: &Listing) -> Result<Dir, Error> {
         let (root, path) =
-            (self.root(listing)?, self.mount.relative(listing.home.as_ref(), &listing.subtree)?);
+            (self.root(listing)?, self.shared.relative(listing.home.as_ref(), &listing.subtree)?);
         if if_there(root.dir(path))?.is_none() {
             let (parent, name) = root.parent_of(path)?;
             make_dir(&parent, name, 0o700)?;

@@ -13,7 +13,7 @@ use crate::types::{ClientPolicy, ServerChanges, VolumeChanges};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::{Op, RenameMode};
 use crate::wire::queries::Query;
-use crate::wire::{admin, containers, formats, mirrors, trust};
+use crate::wire::{admin, claims, containers, formats, mirrors, trust};
 
 /// Returns the names that a long search must reach.
 pub(super) fn drawn() -> impl Iterator<Item = &'static str> {
@@ -62,6 +62,8 @@ fn the_table_lists_every_request_setting_and_option_once() {
         variants::<trust::Request>(),
         variants::<mirrors::Request>(),
         variants::<containers::Request>(),
+        variants::<claims::Request>(),
+        variants::<claims::Change>(),
         settings::<VolumeChanges>(),
         settings::<ServerChanges>(),
         settings::<ClientPolicy>(),

@@ -18,6 +18,7 @@
 mod administrator;
 mod checker;
 mod checks;
+mod claims;
 mod cluster;
 mod coverage;
 mod crash;

@@ -62,10 +62,10 @@ pub(super) struct Watcher {
 }
 
 #[derive(Default)]
-struct Tree {
+pub(super) struct Tree {
     names: BTreeMap<(Ino, Vec<u8>), Ino>,
     /// As they were in the last state that was read.
-    attrs: BTreeMap<Ino, Attr>,
+    pub(super) attrs: BTreeMap<Ino, Attr>,
     /// The inodes whose content or attributes may differ from that state.
     written: BTreeSet<Ino>,
     set: BTreeSet<Ino>,
@@ -120,7 +120,7 @@ impl Watcher {
 }
 
 impl Tree {
-    fn read(state: &dyn Read, top: Ino) -> Self {
+    pub(super) fn read(state: &dyn Read, top: Ino) -> Self {
         let (mut tree, mut left) = (Self::default(), vec![(top, 0)]);
         while let Some((dir, after)) = left.pop() {
             let listing =

@@ -51,6 +51,9 @@ pub(super) struct Plan {
     pub(super) faults: Vec<Timed>,
     /// The machine that follows the change feed, while an administrator runs `who` and `top`.
     pub(super) observer: Option<String>,
+    /// Whether the mounts' machines also compete for an exclusive claim.
+    #[serde(default)]
+    pub(super) has_claim: bool,
     /// These servers are full for a while after the programs, whose writes could otherwise fail.
     pub(super) full_at_the_end: Vec<String>,
 }
@@ -153,6 +156,7 @@ impl Plan {
             programs,
             faults,
             observer,
+            has_claim: may_stall && held_level.is_none() && random.below(3) == 0,
             full_at_the_end,
         }
     }
@@ -536,6 +540,9 @@ impl fmt::Display for Plan {
         }
         for (setup, number) in self.mounts.iter().zip(1..) {
             writeln!(f, "  mount-{number}: {setup:?}")?;
+        }
+        if self.has_claim {
+            writeln!(f, "  the mounts' machines compete for a claim")?;
         }
         for program in &self.programs {
             writeln!(f, "  a program: {:?}", program.work)?;

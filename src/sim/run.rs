@@ -3,11 +3,12 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{OptionFuture, join, join_all};
 use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
 use super::checks::{self, eventually};
+use super::claims::Claim;
 use super::cluster::{Cluster, Shape};
 use super::faults::Fault;
 use super::history::History;
@@ -32,13 +33,20 @@ pub(super) fn run(plan: Plan) -> ! {
     enter(plan.seed, plan.has_small_sizes, async move || {
         let cluster = &start(plan.shape).await;
         cluster.watch_durability();
+        let claim = OptionFuture::from(plan.has_claim.then(|| Claim::prepare(cluster))).await;
         let home = without_faults(setup::apply(cluster, &plan.mounts).await);
         let faults = join_all(plan.faults.iter().map(|fault| inject(cluster, fault)));
         let (bound, least) =
             (plan.bound_ms.map(Duration::from_millis), Duration::from_millis(FAULTS_MS));
+        let faults = async {
+            let faults = join(faults, sleep(least));
+            match &claim {
+                Some(claim) => claim.contest_during(faults).await,
+                None => faults.await,
+            }
+        };
         let script = async {
-            tokio::select! {
-                _ = join(faults, sleep(least)) => {}
+            tokio::select! { _ = faults => {}
                 () = observer::run(cluster, home, plan.observer.as_deref()) => {}
             }
         };

@@ -87,6 +87,8 @@ pub(crate) const ALL_DEFER_LEVEL: u32 = 5;
 pub(crate) const ACTIVITY_LEVEL: u32 = 5;
 /// Fast servers take the small writes of the volumes that have no class.
 pub(crate) const FAST_LEVEL: u32 = 5;
+/// Kubernetes claims can be exclusive, and can have snapshots and copies.
+pub(crate) const CLAIMS_LEVEL: u32 = 5;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -30,7 +30,9 @@ pub(crate) const NAME_PADDING: usize = 16;
 const TAGS_PER_BLOCK: u32 = BLOCK / TAG_BYTES as u32;
 
 /// The parts of a volume that are encrypted.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Encode, Decode, Serialize, Deserialize,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum Sealing {
     /// The contents of files.

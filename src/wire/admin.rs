@@ -10,6 +10,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::activity;
+use super::claims;
 use super::containers;
 use super::events::Event;
 use super::lending::Away;
@@ -164,6 +165,8 @@ pub enum Request {
     Overview { node: String },
     /// Ask what the programs on all mounts are doing. Answered by [`Response::Activity`]. Level 5.
     Activity(activity::Request),
+    /// Manage the volumes of Kubernetes claims. Answered by [`Response::Claims`]. Level 5.
+    Claims(claims::Request),
 }
 
 /// An entry in the list of snapshots.
@@ -236,6 +239,8 @@ pub enum Response {
     Created(i64),
     /// Level 5.
     Activity(activity::Response),
+    /// Level 5.
+    Claims(claims::Response),
 }
 
 /// The further failures that the cluster can tolerate, if members that are down or may stop at any

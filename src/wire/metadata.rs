@@ -10,6 +10,7 @@ use std::fmt;
 use bincode::{Decode, Encode};
 
 use super::activity::{Inquiry, Report};
+use super::claims::Hold;
 use super::compaction::Portion;
 use super::leases::{Aftermath, GiveBack, Leased};
 use super::lending::Lending;
@@ -204,6 +205,8 @@ pub enum Request {
     /// [`Request::Heartbeat`] for a fast server, with the bytes of its packed shards and their
     /// limit. Level 5.
     FastHeartbeat { heartbeat: Heartbeat, packs: Usage },
+    /// [`Request::OpenSession`] for a mount that takes or retakes the hold of a volume. Level 5.
+    OpenHolding { client: ClientInfo, nonce: u128, hold: Hold },
 }
 
 /// A mount's new process continues the session of the process that it has replaced. The session
@@ -351,6 +354,9 @@ pub enum Refusal {
     /// must empty its cache and send [`Request::Reattach`] with this stamp. Level 4.
     #[error("this mount was silent for too long, and has to attach its session again")]
     Detached(LeaseStamp),
+    /// The mount has lost its hold, or did not get it. Level 5.
+    #[error("another node has taken this claim, or it was deleted: delete its pods on this node")]
+    Fenced,
 }
 
 /// An agent's periodic report on its node.

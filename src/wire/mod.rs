@@ -24,6 +24,7 @@ pub(crate) mod activity;
 pub mod admin;
 pub(crate) mod agent;
 pub(crate) mod backup;
+pub(crate) mod claims;
 mod codec;
 pub(crate) mod compaction;
 pub(crate) mod containers;

@@ -55,6 +55,9 @@ impl Recovery {
                 self.release(session, ino).await;
                 self.park(&file, CHANGED).await
             }
+            Err(_) if self.session.is_fenced() => {
+                self.park(&file, "this node has lost the claim").await
+            }
             Err(_) if self.session.is_revoked() => {
                 self.park(&file, "this machine was revoked").await
             }

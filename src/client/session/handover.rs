@@ -20,6 +20,7 @@ use crate::env::sometimes;
 use crate::types::level::TAKE_OVER_LEVEL;
 use crate::types::timing::IDLE_RENEWAL_INTERVAL;
 use crate::types::{Ino, SessionId, Slot, SlotSeq};
+use crate::wire::claims::Hold;
 use crate::wire::metadata::{ClientInfo, Refusal, Request, Response, SessionOpened, TakeOver};
 
 /// Each process has this many generations for its pins.
@@ -129,11 +130,12 @@ impl Session {
         monitors: Arc<dyn Monitors>,
         clock: Arc<dyn Clock>,
         client: ClientInfo,
+        hold: Option<Hold>,
         journal: Journal,
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<SessionId>) {
         monitors.set_muted(true);
         let opened = journal.settings();
-        Self::new(monitors, clock, client, journal, &opened)
+        Self::new(monitors, clock, client, hold, journal, &opened)
     }
 
     /// Closes this process's own session, which it has not used, mutes the process and loads the

@@ -21,6 +21,7 @@ mod renewals;
 mod settings;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -43,11 +44,13 @@ use super::net::tickets::Tickets;
 use super::snapshot_dir::SnapshotDirs;
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
+use crate::env::sometimes;
 use crate::types::level::ALL_DEFER_LEVEL;
 use crate::types::timing::IDLE_RENEWAL_INTERVAL;
 use crate::types::{
     ClusterId, Errno, Incarnation, PlacementMap, RoomKind, ServerId, SessionId, Timestamp, VolumeId,
 };
+use crate::wire::claims::Hold;
 use crate::wire::metadata::{
     ClientInfo, Refusal, Renew, Renewed, Request, Response, SessionOpened,
 };
@@ -58,6 +61,7 @@ pub(crate) struct Session {
     clock: Arc<dyn Clock>,
     /// This process, as it describes itself to the monitors.
     client: Mutex<ClientInfo>,
+    hold: Option<Hold>,
     pub(crate) journal: Journal,
     pub(crate) requests: Arc<Requests>,
     pub(crate) cluster: ClusterId,
@@ -71,6 +75,8 @@ pub(crate) struct Session {
     cache_used: Notify,
     /// Serializes attempts to open a new session.
     reopening: tokio::sync::Mutex<()>,
+    /// Set by [`Self::end`].
+    has_ended: AtomicBool,
     lost: mpsc::UnboundedSender<SessionId>,
     /// Take no other lock while holding this one.
     losses: Mutex<Losses>,
@@ -98,11 +104,12 @@ impl Session {
         monitors: Arc<dyn Monitors>,
         clock: Arc<dyn Clock>,
         client: ClientInfo,
+        hold: Option<Hold>,
         journal: Journal,
     ) -> Result<(Arc<Self>, mpsc::UnboundedReceiver<SessionId>), Refusal> {
         let (sent, nonce) = (clock.monotonic(), SystemRandom.u128());
-        let opened = call_open(&*monitors, client.clone(), nonce).await?;
-        let (session, lost) = Self::new(monitors, clock, client, journal, &opened);
+        let opened = call_open(&*monitors, client.clone(), hold.clone(), nonce).await?;
+        let (session, lost) = Self::new(monitors, clock, client, hold, journal, &opened);
         session.record(&opened, nonce, None);
         session.begin(&opened, sent);
         Ok((session, lost))
@@ -112,6 +119,7 @@ impl Session {
         monitors: Arc<dyn Monitors>,
         clock: Arc<dyn Clock>,
         client: ClientInfo,
+        hold: Option<Hold>,
         journal: Journal,
         opened: &SessionOpened,
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<SessionId>) {
@@ -119,6 +127,7 @@ impl Session {
         let session = Arc::new(Self {
             clock,
             client: Mutex::new(client),
+            hold,
             requests: Requests::new(&journal),
             cluster: opened.cluster,
             id_map: RwLock::new(Arc::new(IdMap::new(opened.policy.clone()))),
@@ -138,6 +147,7 @@ impl Session {
             past: SnapshotDirs::new(&journal),
             deferred: DeferredQueue::default(),
             reopening: tokio::sync::Mutex::default(),
+            has_ended: AtomicBool::new(false),
             lost,
             monitors,
             journal,
@@ -207,6 +217,11 @@ impl Session {
 
     pub(crate) fn is_revoked(&self) -> bool {
         self.contact.borrow().is_revoked()
+    }
+
+    /// Returns true if the mount has lost its hold. It then behaves as a revoked one, for good.
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.hold.is_some() && self.is_revoked()
     }
 
     /// See [`Contact::forgotten`].
@@ -284,6 +299,12 @@ impl Session {
         self.tell(&Request::CloseSession(self.id())).await;
     }
 
+    /// Like [`Self::close`], and keeps a late renewal from opening another session.
+    pub(crate) async fn end(&self) {
+        self.has_ended.store(true, Ordering::Relaxed);
+        self.close().await;
+    }
+
     fn renewed(&self, session: SessionId, renewed: Renewed, sent: Duration, spent: &Spent) {
         // Store the tickets first, before any call goes to a server that is new in the map.
         if let Some(tickets) = renewed.tickets {
@@ -336,14 +357,19 @@ impl Session {
         if self.id() != closed {
             return;
         }
+        if self.is_fenced() || self.has_ended.load(Ordering::Relaxed) {
+            // Callers retry at once.
+            return tokio::time::sleep(IDLE_RENEWAL_INTERVAL).await;
+        }
         log::error!("the monitors have closed this mount's session {closed}; opening a new one");
         let sent = self.clock.monotonic();
         let (client, nonce) = (self.client.lock().clone(), SystemRandom.u128());
-        let opened = match call_open(&*self.monitors, client, nonce).await {
+        let opened = match call_open(&*self.monitors, client, self.hold.clone(), nonce).await {
             Ok(opened) => opened,
             Err(refusal) => {
                 log::error!("no new session could be opened: {refusal}");
-                if refusal == Refusal::Revoked && !self.is_revoked() {
+                if matches!(refusal, Refusal::Revoked | Refusal::Fenced) && !self.is_revoked() {
+                    sometimes!("a mount is fenced or revoked");
                     // The usual recovery then ends every wait, and parks the unsaved data.
                     self.switch(closed.stand_in());
                     self.recover_from(closed);
@@ -386,9 +412,13 @@ impl Session {
 async fn call_open(
     monitors: &dyn Monitors,
     client: ClientInfo,
+    hold: Option<Hold>,
     nonce: u128,
 ) -> Result<SessionOpened, Refusal> {
-    let request = Request::OpenSession { client, nonce };
+    let request = match hold {
+        Some(hold) => Request::OpenHolding { client, nonce, hold },
+        None => Request::OpenSession { client, nonce },
+    };
     match monitors.call(&request).await {
         Response::Session(opened) => Ok(opened),
         Response::Refused(refusal) => Err(refusal),

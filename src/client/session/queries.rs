@@ -109,7 +109,7 @@ impl Session {
                 // Each attempt to reopen takes seconds, and only one runs at a time.
                 Response::Refused(Refusal::SessionClosed) if self.is_revoked() => {
                     self.when(|contact| !contact.is_forgetting()).await;
-                    return Err(Errno::Stale);
+                    return Err(if self.is_fenced() { Errno::Io } else { Errno::Stale });
                 }
                 Response::Refused(Refusal::SessionClosed) => {
                     self.reopen(session).await;

@@ -72,6 +72,10 @@ impl Access {
     }
 }
 
+pub(in crate::containers) fn check(capabilities: &[VolumeCapability]) -> Result<(), String> {
+    capabilities.iter().try_for_each(|capability| Access::of(capability).map(drop))
+}
+
 fn flag(option: &str) -> Option<MountAttrFlags> {
     match option {
         "rw" => Some(MountAttrFlags::empty()),

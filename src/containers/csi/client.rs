@@ -7,7 +7,7 @@ use tonic::transport::Endpoint;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
-/// `method` is a service and a call, such as `Controller/CreateVolume`.
+/// `method` is a service and a call, such as `Controller/CreateVolume`. `Claims` is our own service.
 pub(crate) async fn call<A: Message + Default + 'static>(
     socket: &Path,
     method: &str,
@@ -21,6 +21,7 @@ pub(crate) async fn call<A: Message + Default + 'static>(
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).map_err(absent)?;
     let mut client = tonic::client::Grpc::new(endpoint.connect().await.map_err(absent)?);
     client.ready().await.map_err(absent)?;
-    let path = format!("/csi.v1.{method}").parse().expect("method names are valid paths");
+    let package = if method.starts_with("Claims/") { "okapifs" } else { "csi" };
+    let path = format!("/{package}.v1.{method}").parse().expect("method names are valid paths");
     Ok(client.unary(Request::new(request), path, ProstCodec::default()).await?.into_inner())
 }

@@ -4,29 +4,27 @@ use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use tonic::Status;
 
-use super::access::Access;
+use super::access::check;
 use super::messages::{
     CapacityRange, Confirmed, ControllerExpandVolumeRequest, ControllerExpandVolumeResponse,
     CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest,
     ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse, Volume,
-    VolumeCapability,
 };
-use super::{Driver, is_static, node, require};
+use super::{Driver, is_static, node, require, split_handle};
 use crate::containers::calls::{Error, Operation};
 use crate::containers::options;
 use crate::types::Limit;
-use crate::wire::containers::Change;
+use crate::wire::claims::Stage;
+use crate::wire::containers::{Change, Settings};
 
-pub(super) fn create(
-    driver: &Driver,
-    request: CreateVolumeRequest,
-) -> Result<CreateVolumeResponse, Status> {
+/// Checks a request, and returns the settings of its volume.
+pub(super) fn settings(request: &CreateVolumeRequest) -> Result<Settings, Status> {
     require("a name", !request.name.is_empty())?;
     require("volume_capabilities", !request.volume_capabilities.is_empty())?;
     check(&request.volume_capabilities).map_err(Status::invalid_argument)?;
     if request.volume_content_source.is_some() {
         return Err(Status::invalid_argument(
-            "OkapiFS cannot fill a new volume from a source: omit dataSource, and copy the files",
+            "only the okapifs-controller of this release can fill a volume from a source: apply its manifest",
         ));
     }
     let mut settings = options::parse(&request.parameters)?;
@@ -35,8 +33,16 @@ pub(super) fn create(
             "each claim sets its own size: remove size and quota from the StorageClass",
         ));
     }
-    let range = request.capacity_range.unwrap_or_default();
+    let range = request.capacity_range.clone().unwrap_or_default();
     settings.policy.bytes_max = wanted_bytes(&range)?.map(Limit::AtMost);
+    Ok(settings)
+}
+
+pub(super) fn create(
+    driver: &Driver,
+    request: CreateVolumeRequest,
+) -> Result<CreateVolumeResponse, Status> {
+    let (mut settings, range) = (settings(&request)?, request.capacity_range.unwrap_or_default());
     // CSI allows almost any text as a name.
     let volume_id = match options::is_name(&request.name) {
         true => request.name,
@@ -56,6 +62,11 @@ pub(super) fn create(
 
 pub(super) fn delete(driver: &Driver, request: DeleteVolumeRequest) -> Result<(), Status> {
     let _operation = begin(driver, &request.volume_id)?;
+    if driver.claims.get(&request.volume_id)?.is_some_and(|volume| volume.has_snapshots) {
+        return Err(Status::failed_precondition(
+            "the volume keeps its files until its snapshots are gone: delete its VolumeSnapshots, and wait for its clones",
+        ));
+    }
     Ok(driver.volumes.delete(&request.volume_id)?)
 }
 
@@ -68,6 +79,14 @@ pub(super) fn expand(
     require("a capacity_range", bytes > 0)?;
     check(request.volume_capability.as_slice()).map_err(Status::invalid_argument)?;
     let _operation = begin(driver, &request.volume_id)?;
+    if split_handle(&request.volume_id).is_some() {
+        return Err(Status::invalid_argument(
+            "a read-only claim from a snapshot cannot grow: restore the snapshot into a writable claim",
+        ));
+    }
+    if driver.claims.get(&request.volume_id)?.is_some_and(|it| it.stage != Stage::Permanent) {
+        return Err(Error::Busy("provisioning".to_owned()).into());
+    }
     let (_, volume) = driver.volumes.find(&request.volume_id)?;
     let capacity_bytes = capacity_within(&range, volume.quota_bytes.map(|quota| quota.max(bytes)))
         .ok_or_else(|| {
@@ -92,7 +111,7 @@ pub(super) fn validate(
     Ok(ValidateVolumeCapabilitiesResponse { confirmed, message })
 }
 
-fn begin(driver: &Driver, volume_id: &str) -> Result<Operation, Status> {
+pub(super) fn begin(driver: &Driver, volume_id: &str) -> Result<Operation, Status> {
     require("a volume_id", !volume_id.is_empty())?;
     if is_static(volume_id) {
         return Err(Status::invalid_argument(
@@ -100,10 +119,6 @@ fn begin(driver: &Driver, volume_id: &str) -> Result<Operation, Status> {
         ));
     }
     Ok(driver.in_progress.begin(format!("another call for the volume {volume_id}"))?)
-}
-
-fn check(capabilities: &[VolumeCapability]) -> Result<(), String> {
-    capabilities.iter().try_for_each(|capability| Access::of(capability).map(drop))
 }
 
 /// Returns the quota for a range, or `None` if the range has no bounds.

@@ -2,18 +2,25 @@
 //!
 //! It serves three sockets: one on which it registers with the kubelet, one with the Node service,
 //! and one with the Controller service. The [controller](super::kubernetes) gets only the last, so
-//! it cannot mount anything on its node.
+//! it cannot give a pod a mount.
 
 pub(super) mod access;
 mod bind;
+pub(super) mod claim_messages;
+mod claim_mounts;
+mod claims;
 pub(super) mod client;
 mod controller;
+mod copies;
+mod copy_tree;
 mod host;
 mod membership;
 pub(super) mod messages;
 mod node;
+mod provisioning;
 mod registration;
 mod routes;
+mod snapshots;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,9 +30,10 @@ use futures::TryFutureExt;
 use tokio::sync::Notify;
 use tonic::Status;
 
-use super::calls::{self, InProgress};
-use super::shared_mount::SharedMount;
-use super::volumes::Volumes;
+use super::calls::{self, InProgress, repeat};
+use super::mount::SharedMount;
+use super::options::is_name;
+use super::volumes::{UPKEEP_INTERVAL, Volumes};
 use crate::env::system::files::remove_if_exists;
 
 /// The driver's name in Kubernetes.
@@ -41,6 +49,9 @@ struct Driver {
     node_name: String,
     node_socket: PathBuf,
     volumes: Arc<Volumes>,
+    claims: claims::Claims,
+    claim_mounts: Arc<claim_mounts::ClaimMounts>,
+    copies: Arc<copies::Copies>,
     in_progress: InProgress,
     /// The kubelet's answers to a registration.
     registered: Notify,
@@ -69,10 +80,18 @@ pub(crate) fn run(
     host::install(&program)?;
     let cluster =
         membership::start(secret, Path::new(STATE_DIR).join("client"), node_name.to_owned())?;
+    let volumes = Volumes::start(cluster, mount)?;
+    let claims = claims::Claims(Arc::clone(&volumes));
+    let claim_mounts = claim_mounts::ClaimMounts::new(claims.clone(), node_name)?;
+    let maintained = Arc::clone(&claim_mounts);
+    repeat(UPKEEP_INTERVAL, move || maintained.maintain_all())?;
     let driver = Arc::new(Driver {
         node_name: node_name.to_owned(),
         node_socket: kubelet_dir.join("plugins/okapifs/csi.sock"),
-        volumes: Volumes::start(cluster, mount)?,
+        copies: copies::Copies::new(claims.clone(), Arc::clone(&claim_mounts)),
+        volumes,
+        claims,
+        claim_mounts,
         in_progress: InProgress::default(),
         registered: Notify::new(),
         rejected: Notify::new(),
@@ -99,6 +118,11 @@ fn require(field: &str, is_given: bool) -> Result<(), Status> {
     is_given
         .then_some(())
         .ok_or_else(|| Status::invalid_argument(format!("the request needs {field}")))
+}
+
+/// Splits a snapshot's handle, `VOLUME@SNAPSHOT`, which is also the ID of a read-only claim.
+pub(super) fn split_handle(handle: &str) -> Option<(&str, &str)> {
+    handle.split_once('@').filter(|(volume, snapshot)| is_name(volume) && is_name(snapshot))
 }
 
 /// Returns true for the ID of a static volume, which is the absolute path of an existing directory.

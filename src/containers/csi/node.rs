@@ -15,11 +15,13 @@ use super::access::Access;
 use super::messages::{
     NodeGetVolumeStatsResponse, NodePublishVolumeRequest, VolumeAtPath, VolumeUsage,
 };
-use super::{Driver, bind, is_static, require};
+use super::{Driver, bind, claim_mounts, is_static, require, split_handle};
 use crate::containers::calls::{Error, Operation};
-use crate::containers::shared_mount::shown_by;
+use crate::containers::mount::shown_by;
+use crate::containers::options::is_name;
 use crate::env::system::beneath::{Dir, PathError};
 use crate::fuse::{self, MountEntry};
+use crate::wire::claims::Stage;
 
 /// The units of [`VolumeUsage`].
 const BYTES: i32 = 1;
@@ -32,11 +34,11 @@ pub(super) fn publish(driver: &Driver, request: NodePublishVolumeRequest) -> Res
     require("a volume_capability", request.volume_capability.is_some())?;
     let mut access = Access::of(&request.volume_capability.unwrap_or_default())
         .map_err(Status::failed_precondition)?;
-    if request.readonly {
+    if request.readonly || split_handle(id).is_some() {
         access.flags |= MountAttrFlags::MOUNT_ATTR_RDONLY;
     }
     let _operation = begin(driver, &target)?;
-    let shared = driver.volumes.mount.entry().map_err(Error::from)?;
+    let shared = driver.volumes.shared.mount.entry().map_err(Error::from)?;
     let Some(present) = fuse::mounted_at(&target)? else {
         let _exclusive = access.is_exclusive.then(|| be_only_user(driver, id)).transpose()?;
         return attach(driver, id, &target, &access);
@@ -47,10 +49,12 @@ pub(super) fn publish(driver: &Driver, request: NodePublishVolumeRequest) -> Res
             target.display()
         )));
     }
-    if shared.is_some_and(|shared| shared.device == present.device) {
+    if shared.is_some_and(|shared| shared.device == present.device)
+        || is_served_by_own_mount(driver, id, &present)?
+    {
         return Ok(());
     }
-    // The shared mount was replaced, and a container that restarts needs the new one. After an
+    // The mount has died or was replaced, and a container that restarts needs the new one. After an
     // error that sounds final, the kubelet would try to clean up beneath the running pod.
     let repaired =
         drop_subpaths(&present.device).and_then(|()| attach(driver, id, &target, &access));
@@ -68,7 +72,11 @@ pub(super) fn unpublish(driver: &Driver, request: VolumeAtPath) -> Result<(), St
     }
     bind::remove(&target).map_err(|error| {
         Status::internal(format!("{} cannot be removed: {error}", target.display()))
-    })
+    })?;
+    if may_have_own_mount(&request.volume_id) {
+        driver.claim_mounts.release(&request.volume_id).map_err(Error::from)?;
+    }
+    Ok(())
 }
 
 pub(super) fn usage(
@@ -111,12 +119,45 @@ pub(super) fn open(driver: &Driver, id: &str) -> Result<Dir, Status> {
     })
 }
 
-fn attach(driver: &Driver, id: &str, target: &Path, access: &Access) -> Result<(), Status> {
-    let dir = open(driver, id)?;
-    if let Some(group) = access.group.filter(|_| !access.is_read_only() && !is_static(id)) {
-        give_to_group(&dir, group).map_err(Error::from)?;
+/// Returns true if a bind mount belongs to the volume's own mount, and that is running.
+fn is_served_by_own_mount(driver: &Driver, id: &str, bound: &MountEntry) -> Result<bool, Error> {
+    if !may_have_own_mount(id) {
+        return Ok(false);
     }
-    bind::attach(&dir, target, access.flags).map_err(|error| {
+    let own = driver.claim_mounts.lock(id)?;
+    Ok(own.mount.entry()?.is_some_and(|it| it.device == bound.device) && own.running()?.is_some())
+}
+
+fn may_have_own_mount(id: &str) -> bool {
+    is_name(id) || split_handle(id).is_some()
+}
+
+fn attach(driver: &Driver, id: &str, target: &Path, access: &Access) -> Result<(), Status> {
+    let (snapshot, volume) = (split_handle(id), driver.claims.get(id)?);
+    if volume.as_ref().is_some_and(|volume| volume.stage != Stage::Permanent) {
+        return Err(Status::unavailable(format!(
+            "{id} is still being provisioned: check the okapifs-controller pods"
+        )));
+    }
+    if snapshot.is_none() && !volume.is_some_and(|volume| volume.is_single_node) {
+        return bind_to(&open(driver, id)?, id, target, access);
+    }
+    let own = driver.claim_mounts.lock(id)?;
+    let root = match (own.running()?, snapshot) {
+        (Some(root), _) => root,
+        (None, Some((volume, name))) => {
+            own.start(&driver.claims.find(volume)?, &format!("snapshot={name}"))?
+        }
+        (None, None) => own.start_holding(&driver.claims.find(id)?, "")?,
+    };
+    bind_to(&root, id, target, access)
+}
+
+fn bind_to(dir: &Dir, id: &str, target: &Path, access: &Access) -> Result<(), Status> {
+    if let Some(group) = access.group.filter(|_| !access.is_read_only() && !is_static(id)) {
+        give_to_group(dir, group).map_err(Error::from)?;
+    }
+    bind::attach(dir, target, access.flags).map_err(|error| {
         Status::internal(format!("{id} cannot be mounted on {}: {error}", target.display()))
     })
 }
@@ -146,8 +187,7 @@ fn give_to_group(dir: &Dir, group: u32) -> Result<(), PathError> {
 /// Fails if another pod on this node has the volume, or is getting it.
 fn be_only_user(driver: &Driver, id: &str) -> Result<Operation, Status> {
     let operation = driver.in_progress.begin(format!("another publication of {id}"))?;
-    let is_user =
-        |entry: &MountEntry| entry.mountpoint != driver.volumes.mount.path() && shows(entry, id);
+    let is_user = |entry: &MountEntry| !claim_mounts::is_own(entry) && shows(entry, id);
     if MountEntry::all()?.iter().any(is_user) {
         return Err(Status::failed_precondition(format!(
             "the access mode of {id} allows one pod: stop the other pod first"
@@ -157,7 +197,14 @@ fn be_only_user(driver: &Driver, id: &str) -> Result<Operation, Status> {
 }
 
 fn shows(entry: &MountEntry, id: &str) -> bool {
-    entry.is_okapifs() && shown_by(entry).is_ok_and(|path| path.ends_with(id))
+    // The mount table does not name the snapshot, but only a snapshot's own mount is read-only.
+    let volume = split_handle(id).map_or(id, |(volume, _)| volume);
+    let is_snapshot = !is_static(id)
+        && Path::new(&entry.source).ends_with(volume)
+        && entry.filesystem_options.starts_with("ro,");
+    entry.is_okapifs()
+        && is_snapshot == (volume != id)
+        && shown_by(entry).is_ok_and(|path| path.ends_with(volume))
 }
 
 /// Checks the fields that every call has, and returns the path as the mount table would show it.

@@ -12,7 +12,7 @@ use tonic_prost::ProstCodec;
 use super::messages::{
     Capabilities, Capability, Choice, GetPluginInfoResponse, NodeGetInfoResponse,
 };
-use super::{Driver, NAME, controller, node};
+use super::{Driver, NAME, controller, node, provisioning, snapshots};
 use crate::containers::calls::{Error, within};
 
 /// The kubelet gives up after two minutes.
@@ -38,6 +38,15 @@ pub(super) fn controller() -> Router {
         .route("/csi.v1.Controller/DeleteVolume", unary(controller::delete))
         .route("/csi.v1.Controller/ControllerExpandVolume", unary(controller::expand))
         .route("/csi.v1.Controller/ValidateVolumeCapabilities", unary(controller::validate))
+        .route("/okapifs.v1.Claims/Provision", unary(provisioning::provision))
+        .route("/okapifs.v1.Claims/Fill", unary(provisioning::fill))
+        .route("/okapifs.v1.Claims/List", unary(provisioning::list))
+        .route("/okapifs.v1.Claims/Bind", unary(provisioning::bind))
+        .route("/okapifs.v1.Claims/Discard", unary(provisioning::discard))
+        .route("/okapifs.v1.Claims/SetRecallable", unary(provisioning::set_recallable))
+        .route("/okapifs.v1.Claims/CreateSnapshot", unary(snapshots::create))
+        .route("/okapifs.v1.Claims/FindSnapshot", unary(snapshots::find))
+        .route("/okapifs.v1.Claims/DeleteSnapshot", unary(snapshots::delete))
 }
 
 pub(super) fn node() -> Router {

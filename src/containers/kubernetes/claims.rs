@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim as Claim, PersistentVolumeClaimSpec as Spec,
 };
@@ -12,17 +12,25 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{PatchParams, PostParams};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::json;
+use tonic::{Code, Status};
 
-use super::{FINALIZER, PROVISIONED_BY, ask_driver, events, names_this_driver, patch_of, quantity};
+use super::{
+    FINALIZER, PROVISIONED_BY, ask_driver, events, names_this_driver, patch_of, quantity, sources,
+};
 use crate::containers::csi;
 use crate::containers::csi::access::MULTI_NODE_MULTI_WRITER;
+use crate::containers::csi::claim_messages::{Progress, Provision, SnapshotStatus};
 use crate::containers::csi::messages::{
     CapacityRange, Choice, ControllerExpandVolumeRequest, ControllerExpandVolumeResponse,
     CreateVolumeRequest, CreateVolumeResponse, MountVolume, VolumeCapability,
 };
+use crate::host::text::words::{tidy, yes_or_no};
 
 /// Kubernetes sets this annotation when it wants a driver to provision a claim.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
+/// The StorageClass parameter that makes ReadWriteOnce claims exclusive.
+const SINGLE_NODE: &str = "single-node";
+const NOT_EXCLUSIVE: &str = "in this StorageClass, ReadWriteOnce does not keep a second node out: use okapifs-strict for that";
 
 pub(super) async fn reconcile(client: Client, seen: Arc<Claim>) -> anyhow::Result<()> {
     if !needs_volume(&seen) && !has_grown(&seen) {
@@ -37,7 +45,11 @@ pub(super) async fn reconcile(client: Client, seen: Arc<Claim>) -> anyhow::Resul
     }
 }
 
-fn needs_volume(claim: &Claim) -> bool {
+pub(super) fn volume_name(claim: &Claim) -> String {
+    format!("pvc-{}", claim.uid().unwrap_or_default())
+}
+
+pub(super) fn needs_volume(claim: &Claim) -> bool {
     names_this_driver(claim, PROVISIONER)
         && claim.metadata.deletion_timestamp.is_none()
         && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_none())
@@ -52,10 +64,7 @@ fn has_grown(claim: &Claim) -> bool {
 /// The volume comes first, so that a claim with wrong parameters stays pending. If the claim is
 /// deleted meanwhile, Kubernetes releases the new PersistentVolume, which is then reclaimed.
 async fn provision(client: &Client, claim: &Claim, spec: &Spec) -> anyhow::Result<()> {
-    let (volumes, name) = (
-        Api::<PersistentVolume>::all(client.clone()),
-        format!("pvc-{}", claim.uid().unwrap_or_default()),
-    );
+    let (volumes, name) = (Api::<PersistentVolume>::all(client.clone()), volume_name(claim));
     if volumes.get_opt(&name).await?.is_some() {
         return Ok(());
     }
@@ -70,23 +79,10 @@ async fn provision(client: &Client, claim: &Claim, spec: &Spec) -> anyhow::Resul
         spec.selector.is_none(),
         "a claim with a selector gets no new volume: omit the selector"
     );
-    let (size, required_bytes) = requested(spec)?;
-    let mount = MountVolume {
-        mount_flags: class.mount_options.clone().unwrap_or_default(),
-        ..MountVolume::default()
-    };
-    let request = CreateVolumeRequest {
-        name: name.clone(),
-        capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
-        volume_capabilities: vec![VolumeCapability {
-            mount: (spec.volume_mode.as_deref() != Some("Block")).then_some(mount),
-            access_mode: Some(Choice { value: MULTI_NODE_MULTI_WRITER }),
-        }],
-        parameters: class.parameters.unwrap_or_default(),
-        volume_content_source: (spec.data_source.is_some() || spec.data_source_ref.is_some())
-            .then_some(()),
-    };
-    let created: CreateVolumeResponse = ask_driver("CreateVolume", request).await?;
+    let (size, _) = requested(spec)?;
+    let handle = prepare_volume(client, claim, spec, &class).await?;
+    // A retained read-only claim would keep its snapshot for ever.
+    let policy = if handle == name { class.reclaim_policy.as_deref() } else { Some("Delete") };
     // The kubelet passes only the first mode to the driver.
     let mut modes = spec.access_modes.clone().unwrap_or_default();
     modes.sort_by_key(|mode| mode == "ReadOnlyMany");
@@ -100,9 +96,9 @@ async fn provision(client: &Client, claim: &Claim, spec: &Spec) -> anyhow::Resul
             "accessModes": modes,
             "capacity": { "storage": size },
             "claimRef": claim.object_ref(&()),
-            "csi": { "driver": csi::NAME, "volumeHandle": created.volume.map(|it| it.volume_id) },
+            "csi": { "driver": csi::NAME, "volumeHandle": handle },
             "mountOptions": class.mount_options,
-            "persistentVolumeReclaimPolicy": class.reclaim_policy,
+            "persistentVolumeReclaimPolicy": policy,
             "storageClassName": class_name,
         },
     }))?;
@@ -116,6 +112,85 @@ async fn provision(client: &Client, claim: &Claim, spec: &Spec) -> anyhow::Resul
     )
     .await;
     Ok(())
+}
+
+/// Returns the ID of the claim's volume. Fails with [`Code::Aborted`] while that is being filled.
+async fn prepare_volume(
+    client: &Client,
+    claim: &Claim,
+    spec: &Spec,
+    class: &StorageClass,
+) -> anyhow::Result<String> {
+    let (name, namespace) = (volume_name(claim), claim.namespace().unwrap_or_default());
+    let record = async |kind: &str, reason: &str, message: &str| {
+        events::record(client, claim.object_ref(&()), kind, reason, message).await;
+    };
+    let has_only =
+        |modes: &[&str]| spec.access_modes.iter().flatten().all(|it| modes.contains(&it.as_str()));
+    let (volume, is_strict) = request_for(&name, spec, class)?;
+    if !is_strict && has_only(&["ReadWriteOnce"]) {
+        record("Warning", "NotExclusive", NOT_EXCLUSIVE).await;
+    }
+    let is_single_node = is_strict && has_only(&["ReadWriteOnce", "ReadWriteOncePod"]);
+    if !is_single_node && spec.data_source.is_none() && spec.data_source_ref.is_none() {
+        ask_driver::<CreateVolumeResponse>("Controller/CreateVolume", volume).await?;
+        return Ok(name);
+    }
+    // A copy that has begun continues even if its source has left Kubernetes.
+    let progress: Progress = match ask_driver("Claims/Fill", name.clone()).await {
+        Err(status) if status.code() == Code::NotFound => {
+            match sources::resolve(client, &namespace, spec).await? {
+                Some(handle)
+                    if csi::split_handle(&handle).is_some() && has_only(&["ReadOnlyMany"]) =>
+                {
+                    csi::access::check(&volume.volume_capabilities)
+                        .map_err(Status::invalid_argument)?;
+                    ask_driver::<SnapshotStatus>("Claims/FindSnapshot", handle.clone()).await?;
+                    return Ok(handle);
+                }
+                source => {
+                    let claim = format!("{namespace}/{}", claim.name_any());
+                    ask_driver(
+                        "Claims/Provision",
+                        Provision { volume, claim, is_single_node, source },
+                    )
+                    .await?
+                }
+            }
+        }
+        progress => progress?,
+    };
+    if let Some(warning) = progress.warning {
+        record("Warning", "MountsDisconnected", &warning).await;
+    }
+    let Some(unfinished) = progress.unfinished else { return Ok(name) };
+    record("Normal", "Copying", &unfinished).await;
+    Err(Status::aborted(unfinished).into())
+}
+
+/// Also returns whether the class makes ReadWriteOnce claims exclusive.
+fn request_for(
+    name: &str,
+    spec: &Spec,
+    class: &StorageClass,
+) -> anyhow::Result<(CreateVolumeRequest, bool)> {
+    let mut parameters = class.parameters.clone().unwrap_or_default();
+    let is_strict = parameters.remove(SINGLE_NODE).map_or(Ok(false), |it| yes_or_no(&tidy(&it)));
+    let mount = MountVolume {
+        mount_flags: class.mount_options.clone().unwrap_or_default(),
+        ..MountVolume::default()
+    };
+    let request = CreateVolumeRequest {
+        name: name.to_owned(),
+        capacity_range: Some(CapacityRange { required_bytes: requested(spec)?.1, limit_bytes: 0 }),
+        volume_capabilities: vec![VolumeCapability {
+            mount: (spec.volume_mode.as_deref() != Some("Block")).then_some(mount),
+            access_mode: Some(Choice { value: MULTI_NODE_MULTI_WRITER }),
+        }],
+        parameters,
+        volume_content_source: None,
+    };
+    Ok((request, is_strict.map_err(|why| anyhow!("the option {SINGLE_NODE} is invalid: {why}"))?))
 }
 
 /// The claim's status is updated last, so an interrupted expansion is repeated.
@@ -138,7 +213,8 @@ async fn expand(
         capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
         volume_capability: None,
     };
-    ask_driver::<ControllerExpandVolumeResponse>("ControllerExpandVolume", request).await?;
+    ask_driver::<ControllerExpandVolumeResponse>("Controller/ControllerExpandVolume", request)
+        .await?;
     let (capacity, how) = (json!({ "capacity": { "storage": size } }), PatchParams::default());
     if storage(bound.capacity.as_ref()).is_none_or(|(_, bytes)| bytes < required_bytes) {
         volumes

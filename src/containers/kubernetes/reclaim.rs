@@ -1,4 +1,4 @@
-//! Carries out the reclaim policy of a PersistentVolume whose claim is gone.
+//! Records the claim of a PersistentVolume, and carries out its reclaim policy once that is gone.
 
 use std::sync::Arc;
 
@@ -7,27 +7,37 @@ use kube::api::{DeleteParams, PatchParams, Preconditions};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::json;
 
-use super::{FINALIZER, PROVISIONED_BY, ask_driver, events, names_this_driver, patch_of};
+use super::{
+    FINALIZER, PROVISIONED_BY, ask_driver, events, handle_of, names_this_driver, owner_of, patch_of,
+};
 use crate::containers::csi;
+use crate::containers::csi::claim_messages::ClaimedVolume;
 use crate::containers::csi::messages::DeleteVolumeRequest;
 
 #[derive(PartialEq, Eq, Debug)]
 enum Step<'a> {
     /// Deletes the OkapiFS volume with this ID, and then the PersistentVolume.
     Delete(&'a str),
-    /// Lets a deleted PersistentVolume go, and keeps its files.
+    /// Removes only the PersistentVolume, and keeps its files or its snapshot.
     Keep,
 }
 
 pub(super) async fn reconcile(client: Client, seen: Arc<PersistentVolume>) -> anyhow::Result<()> {
     if next_step(&seen).is_none() {
+        if let Err(error) = bind(&seen).await {
+            log::info!("the claim of {} will be recorded later: {error}", seen.name_any());
+        }
         return Ok(());
     }
     let (volumes, name) = (Api::<PersistentVolume>::all(client.clone()), seen.name_any());
     let Some(volume) = volumes.get_opt(&name).await? else { return Ok(()) };
     let Some(step) = next_step(&volume) else { return Ok(()) };
     if let Step::Delete(id) = step {
-        ask_driver::<()>("DeleteVolume", DeleteVolumeRequest { volume_id: id.to_owned() }).await?;
+        ask_driver::<()>(
+            "Controller/DeleteVolume",
+            DeleteVolumeRequest { volume_id: id.to_owned() },
+        )
+        .await?;
         let message = format!("deleted the volume {id} with its files and its history");
         events::record(&client, volume.object_ref(&()), "Normal", "VolumeDeleted", &message).await;
     }
@@ -41,21 +51,33 @@ pub(super) async fn reconcile(client: Client, seen: Arc<PersistentVolume>) -> an
     Ok(())
 }
 
+/// Tells the monitors the claim's name, which also makes a provisional volume permanent.
+pub(super) async fn bind(volume: &PersistentVolume) -> anyhow::Result<()> {
+    let name = volume.name_any();
+    if let Some(owner) = owner_of(volume).filter(|_| handle_of(volume) == Some(&name)) {
+        let claim =
+            [&owner.namespace, &owner.name].map(|it| it.as_deref().unwrap_or_default()).join("/");
+        ask_driver::<()>("Claims/Bind", ClaimedVolume { name, claim, ..ClaimedVolume::default() })
+            .await?;
+    }
+    Ok(())
+}
+
 fn next_step(volume: &PersistentVolume) -> Option<Step<'_>> {
     let (spec, phase) = (volume.spec.as_ref()?, volume.status.as_ref()?.phase.as_deref()?);
-    let id = &spec.csi.as_ref().filter(|source| source.driver == csi::NAME)?.volume_handle;
+    let id = handle_of(volume)?;
     // The phase lags behind when an administrator offers the volume to another claim.
-    let has_owner = spec.claim_ref.as_ref().is_some_and(|claim| claim.uid.is_some());
-    // A copy of our PersistentVolume under another name must not delete the original's files.
+    let has_owner = owner_of(volume).is_some();
     let is_disposable = has_owner
         && names_this_driver(volume, PROVISIONED_BY)
-        && *id == volume.name_any()
         && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
     let is_leaving = volume.metadata.deletion_timestamp.is_some()
         && volume.finalizers().iter().any(|it| it == FINALIZER);
     match is_disposable {
-        true => (phase == "Released").then_some(Step::Delete(id)),
-        false => is_leaving.then_some(Step::Keep),
+        // A copy of our PersistentVolume under another name must not delete the original's files.
+        true if id == volume.name_any() => (phase == "Released").then_some(Step::Delete(id)),
+        true if csi::split_handle(id).is_some() && phase == "Released" => Some(Step::Keep),
+        _ => is_leaving.then_some(Step::Keep),
     }
 }
 

@@ -63,6 +63,8 @@ pub(crate) const MARKS: &[&str] = &[
     "a session is detached",
     "a detached session attaches",
     "a session is evicted",
+    "a hold is recalled",
+    "a mount is fenced or revoked",
     RECOVERS,
     "old replies are requested",
     "data is replayed",

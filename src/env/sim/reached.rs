@@ -6,7 +6,7 @@ use std::fmt::Debug;
 
 use crate::wire::metadata::{Request, Response};
 use crate::wire::mutations::Op;
-use crate::wire::{admin, trust};
+use crate::wire::{admin, claims, trust};
 
 #[derive(Default)]
 pub(crate) struct Reached {
@@ -38,6 +38,7 @@ impl Reached {
             (Request::Admin(request) | Request::AdminOnce { request, .. }, Response::Admin(_)) => {
                 self.add_command(request);
             }
+            (Request::OpenHolding { .. }, Response::Session(_)) => self.add_option("hold"),
             _ => {}
         }
     }
@@ -57,12 +58,16 @@ impl Reached {
             Trust(inner) => Some(variant_name(inner)),
             Mirror(inner) => Some(variant_name(inner)),
             Containers(inner) => Some(variant_name(inner)),
+            Claims(inner) => Some(variant_name(inner)),
             _ => None,
         });
         match request {
             CreateVolume { changes, .. }
             | CreateEncrypted { changes, .. }
             | SetVolume { changes, .. } => self.add_settings(changes),
+            Claims(claims::Request::Change { change, .. }) => {
+                self.requests.extend([variant_name(change)])
+            }
             SetServer { changes, .. } => self.add_settings(changes),
             Trust(trust::Request::SetClient { policy, .. }) => self.add_settings(policy),
             Trust(trust::Request::AddToken { grant, .. }) => self.add_settings(&grant.policy),

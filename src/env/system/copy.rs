@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Seek};
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 
 use rustix::buffer::spare_capacity;
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{AtFlags, CWD, SeekFrom, Timespec, Timestamps, XattrFlags, seek};
 use rustix::io::Errno;
 
 use super::beneath::by_descriptor;
@@ -66,6 +67,16 @@ pub(crate) fn copy_times(was: &Metadata, to: &File) -> io::Result<()> {
         last_modification: time(was.mtime(), was.mtime_nsec()),
     };
     Ok(rustix::fs::utimensat(CWD, by_descriptor(to), &times, AtFlags::empty())?)
+}
+
+/// Returns the first data of a file from `offset` on, if there is any.
+pub(crate) fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
+    match seek(file, SeekFrom::Data(offset)) {
+        Ok(start) => Ok(Some(start..seek(file, SeekFrom::Hole(start))?)),
+        Err(Errno::NXIO) => Ok(None),
+        Err(Errno::INVAL | Errno::NOTSUP) => Ok(Some(offset..u64::MAX)),
+        Err(errno) => Err(errno.into()),
+    }
 }
 
 /// Durably replaces the content of `to`, which must be newly opened, with the content of `from`.

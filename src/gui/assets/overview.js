@@ -109,7 +109,8 @@ function volumesSection() {
     return [el('li.volume', ...cells), (volume) => {
       const quota = volume.quota_bytes === null ? '' : ` of ${bytes(volume.quota_bytes)}`;
       const width = `${volume.data}+${volume.parity} ${volume.class ?? ''}`;
-      const texts = [volume.path, bytes(volume.used_bytes) + quota, width, `history ${volume.history}`];
+      const name = volume.claim ? `${volume.claim} (${volume.path})` : volume.path;
+      const texts = [name, bytes(volume.used_bytes) + quota, width, `history ${volume.history}`];
       cells.forEach((cell, at) => setText(cell, texts[at]));
     }];
   });

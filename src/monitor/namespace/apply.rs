@@ -8,10 +8,10 @@ use super::keys::{self, IdKind};
 use super::records::{Cluster, Counter, Inode, SlotReply, Volume};
 use super::txn::{Described, Remembered, Txn, exists, get};
 use super::{
-    attrs, commit, deferred_ops, early_drops, encryption, events, feed, file_quota, grants,
-    history, holdings, incarnations, level, locks, mirrors, monitors, moves, orphans, protection,
-    quota, receipts, relocate, rename, retention, servers, sessions, stripes, sweep, tree, trust,
-    usage, volumes,
+    attrs, claims, commit, deferred_ops, early_drops, encryption, events, feed, file_quota, grants,
+    history, holdings, holds, incarnations, level, locks, mirrors, monitors, moves, orphans,
+    protection, quota, receipts, relocate, rename, retention, servers, sessions, stripes, sweep,
+    tree, trust, usage, volumes,
 };
 use crate::monitor::store::{Read, StoreError};
 use crate::types::level::PARTIAL_CUT_LEVEL;
@@ -99,6 +99,9 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
         Action::OpenSession { owner, client, nonce } => {
             return sessions::open(txn, at, owner, client, *nonce);
         }
+        Action::OpenHolding { owner, client, nonce, hold } => {
+            return holds::open_session(txn, at, (owner, client, *nonce), hold);
+        }
         Action::CloseSession { session, evicted } => {
             return sessions::close(txn, at, *session, *evicted);
         }
@@ -138,6 +141,9 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
         Action::RecordMirror { owner, mirror } => return mirrors::record(txn, owner, mirror),
         Action::Container { client, directory, change } => {
             return super::containers::apply(txn, at, client, *directory, change);
+        }
+        Action::Claim { client, directory, change } => {
+            return claims::apply(txn, at, client, *directory, change);
         }
         Action::ForgetMirror { id } => txn.delete(&keys::mirror(*id)),
         Action::DeleteSnapshot { directory, name } => {

@@ -8,13 +8,14 @@ use bincode::{Decode, Encode};
 use super::trust::action::{TrustAction, TrustOutcome};
 use crate::monitor::store::Batch;
 use crate::types::level::{
-    CHAINS_LEVEL, CONTAINERS_LEVEL, DESCRIPTION_LEVEL, FAST_LEVEL, MACHINES_LEVEL, ONCE_LEVEL,
-    RETENTION_LEVEL, SURVEY_LEVEL, TAKE_OVER_LEVEL,
+    CHAINS_LEVEL, CLAIMS_LEVEL, CONTAINERS_LEVEL, DESCRIPTION_LEVEL, FAST_LEVEL, MACHINES_LEVEL,
+    ONCE_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL, TAKE_OVER_LEVEL,
 };
 use crate::types::{
     ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, OpSeq, Sealing, ServerChanges, ServerId,
     SessionId, Slot, SlotSeq, TicketKey, Timestamp, VolumeChanges, VolumeId, Width,
 };
+use crate::wire::claims::{self, Hold};
 use crate::wire::containers;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::ClientInfo;
@@ -391,6 +392,27 @@ pub enum Action {
         /// The key for its tickets, if the server is new.
         key: TicketKey,
     },
+    /// Changes the volume of a Kubernetes claim.
+    Claim {
+        /// The name of the client that asks.
+        client: String,
+        /// The volume's directory.
+        directory: Ino,
+        /// The change.
+        change: claims::Change,
+    },
+    /// Like [`Self::OpenSession`], and takes or retakes a hold. The outcome is [`Outcome::Held`] if
+    /// the mount may not have it.
+    OpenHolding {
+        /// The client's name, as in its certificate.
+        owner: String,
+        /// Its description of itself.
+        client: ClientInfo,
+        /// A random number that the client chose for this session.
+        nonce: u128,
+        /// The hold.
+        hold: Hold,
+    },
 }
 
 /// A client's mutation, as the leader has decided to log it.
@@ -503,6 +525,7 @@ impl Action {
             | Self::DropHistory { .. } => RETENTION_LEVEL,
             Self::Once { .. } => ONCE_LEVEL,
             Self::Chain { .. } => CHAINS_LEVEL,
+            Self::Claim { .. } | Self::OpenHolding { .. } => CLAIMS_LEVEL,
             Self::RegisterFastServer { .. } => FAST_LEVEL,
             Self::DescribeServer { .. } => DESCRIPTION_LEVEL,
             Self::TakeOver(_) => TAKE_OVER_LEVEL,

@@ -13,9 +13,11 @@ use std::collections::BTreeSet;
 
 use super::command::Outcome;
 use super::inodes::{At, entry, path};
-use super::records::{ContainerVolume, Snapshot};
+use super::records::{ContainerVolume, HoldRecord, Snapshot};
 use super::txn::{Txn, exists, get, scan};
-use super::{events, keys, protection, query, retention, snapshots, usage, volumes};
+use super::{
+    claim_snapshots, events, keys, protection, query, retention, snapshots, usage, volumes,
+};
 use crate::crypto::Role;
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{FileKind, Ino, Limit, OpSeq, Timestamp, VolumeChanges, VolumeId};
@@ -29,7 +31,7 @@ const DEFAULT_HOME: &str = "/containers";
 const PURGE_TIMEOUT_S: u64 = 3600;
 
 /// The inner error is a sentence for the user.
-type Checked<T> = Result<Result<T, String>, StoreError>;
+pub(super) type Checked<T> = Result<Result<T, String>, StoreError>;
 
 /// Returns the client's volumes, or only the one with this name.
 pub(crate) fn list(
@@ -84,7 +86,7 @@ pub(crate) fn list(
 /// Returns when one of the client's volumes was created, in seconds since 1970.
 pub(crate) fn created(read: &dyn Read, client: &str, directory: Ino) -> Checked<Option<i64>> {
     let inode = get(read, &keys::inode(directory))?.filter(|inode| inode.nlink > 0);
-    Ok(authorize(read, client, directory, &Change::Use)?.map(|()| Some(inode?.crtime.seconds)))
+    Ok(may_use(read, client, directory)?.map(|()| Some(inode?.crtime.seconds)))
 }
 
 /// Checks the client's right to make a change.
@@ -94,15 +96,22 @@ pub(crate) fn authorize(
     directory: Ino,
     change: &Change,
 ) -> Checked<()> {
-    let policy = query::client_policy(read, client)?;
     match change {
-        Change::ForceDelete if policy.admin => return Ok(Ok(())),
-        Change::ForceDelete => return Ok(Err("only an administrator may do this".to_owned())),
-        Change::Create(_) | Change::Grow(_) if policy.read_only => {
-            return Ok(Err(read_only(client)));
-        }
-        _ => {}
+        Change::ForceDelete if query::client_policy(read, client)?.admin => Ok(Ok(())),
+        Change::ForceDelete => Ok(Err("only an administrator may do this".to_owned())),
+        Change::Create(_) | Change::Grow(_) => may_change(read, client, directory),
+        Change::Use | Change::Delete => may_use(read, client, directory),
     }
+}
+
+pub(crate) fn may_change(read: &dyn Read, client: &str, directory: Ino) -> Checked<()> {
+    if query::client_policy(read, client)?.read_only {
+        return Ok(Err(read_only(client)));
+    }
+    may_use(read, client, directory)
+}
+
+pub(crate) fn may_use(read: &dyn Read, client: &str, directory: Ino) -> Checked<()> {
     let inode = get(read, &keys::inode(directory))?.filter(|inode| inode.nlink > 0);
     Ok(home(read, client)?.and_then(|(home, path)| match inode {
         Some(inode) if Some(inode.parent) != home => {
@@ -191,7 +200,7 @@ pub(super) fn path_of(
     Ok(path(read, directory)?.map(|path| String::from_utf8_lossy(&path).into_owned()))
 }
 
-fn create(
+pub(super) fn create(
     txn: &mut Txn<'_>,
     at: At,
     client: &str,
@@ -236,12 +245,25 @@ fn delete(
         txn.put(&keys::snapshot(id, op), &Snapshot { deleted: true, ..snapshot });
     }
     txn.put(&keys::container_volume(id), record);
+    end_claim(txn, id)?;
     let used = usage::of(txn, id)?;
     let (files, bytes) =
         (counted(used.inodes.saturating_sub(1), "file"), counted(used.bytes, "byte"));
     let text = format!("client {client} deleted it with {files} ({bytes}) and its history");
     events::add_about_volume(txn, at, EventKind::VolumeDeleted, id, &text)?;
     Ok(Outcome::Done)
+}
+
+/// Removes the records of a deleted volume's Kubernetes claim, and recalls its hold.
+fn end_claim(txn: &mut Txn<'_>, id: VolumeId) -> Result<(), StoreError> {
+    claim_snapshots::release_source(txn, id)?;
+    if exists(txn, &keys::claim(id))? {
+        txn.delete(&keys::claim(id));
+    }
+    if let Some(hold) = get(txn, &keys::hold(id))? {
+        txn.put(&keys::hold(id), &HoldRecord { is_recalled: true, ..hold });
+    }
+    claim_snapshots::forget_all(txn, id)
 }
 
 /// Returns why a volume must not be deleted.

@@ -7,6 +7,8 @@
 //! A/ kind:1 start:8           Range      ids leased to a session; kind I (inodes) or S (stripes)
 //! B/ volume:8                 Volume     policy of a volume
 //! BC/ volume:8                ContainerVolume
+//! BH/ volume:8                HoldRecord the mount that has a claim to itself
+//! BK/ volume:8                Claim      a container volume's claim in Kubernetes
 //! C/ session:8                Session
 //! D/ parent:8 hash:8 name     Entry      the hash is the readdir position, see `name_hash`
 //! E/ca                        Authority  the cluster's certificate authority, its key encrypted
@@ -32,6 +34,7 @@
 //! NB/ volume:8 op:8           Holding    how much that snapshot is the last one to show
 //! ND/ volume:8                EarlyDrop  history that was dropped early
 //! NH/ volume:8                History    how long automatic snapshots are kept
+//! NK/ volume:8 name           ClaimSnapshot
 //! NM/ id:4                    MirrorRecord  a copy outside the cluster
 //! NP/ volume:8                Protection
 //! O/ session:8 ino:8          Orphan
@@ -70,12 +73,12 @@ use md5::{Digest, Md5};
 use smallvec::SmallVec;
 
 use super::records::{
-    Authority, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard, Described, EarlyDrop,
-    Encryption, Entry, EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode,
-    InodeReservation, LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord,
-    Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Record, Recovery, Reference,
-    Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage,
-    Volume, VolumeHome, Xattr,
+    Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard,
+    Described, EarlyDrop, Encryption, Entry, EventRecord, Evicted, Goodbye, Grant, Guard, History,
+    HoldRecord, Holding, Inode, InodeReservation, LinkName, LockDelegation, Locks, MachineRecord,
+    Master, Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt,
+    Record, Recovery, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe,
+    Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -259,6 +262,8 @@ keyed! {
     Range "A/" -> (IdKind, u64) = |f| Some((kind_of(f.u8()?)?, f.u64()?));
     Volume "B/" -> VolumeId = |f| f.u64().map(VolumeId);
     ContainerVolume "BC/" -> VolumeId = |f| f.u64().map(VolumeId);
+    HoldRecord "BH/" -> VolumeId = |f| f.u64().map(VolumeId);
+    Claim "BK/" -> VolumeId = |f| f.u64().map(VolumeId);
     Session "C/" -> SessionId = |f| f.u64().map(SessionId);
     Entry "D/" -> (Ino, u64, Vec<u8>) = |f| Some((Ino(f.u64()?), f.u64()?, f.rest()));
     Authority "E/ca" -> () = |_| Some(());
@@ -298,6 +303,7 @@ keyed! {
     Holding "NB/" -> (VolumeId, OpSeq) = |f| Some((VolumeId(f.u64()?), OpSeq(f.u64()?)));
     EarlyDrop "ND/" -> VolumeId = |f| f.u64().map(VolumeId);
     Protection "NP/" -> VolumeId = |f| f.u64().map(VolumeId);
+    ClaimSnapshot "NK/" -> (VolumeId, String) = |f| Some((VolumeId(f.u64()?), f.text()?));
     MirrorRecord "NM/" -> u32 = |f| f.array().map(u32::from_be_bytes);
     Orphan "O/" -> (SessionId, Ino) = |f| Some((SessionId(f.u64()?), Ino(f.u64()?)));
     Piece "P/" -> (Ino, u64) = |f| Some((Ino(f.u64()?), f.u64()?));
@@ -445,6 +451,23 @@ pub(super) fn volume_home(client: &str) -> Key<VolumeHome> {
 
 pub(super) fn container_volume(volume: VolumeId) -> Key<ContainerVolume> {
     key(&[&be(volume.0)])
+}
+
+pub(super) fn hold(volume: VolumeId) -> Key<HoldRecord> {
+    key(&[&be(volume.0)])
+}
+
+pub(super) fn claim(volume: VolumeId) -> Key<Claim> {
+    key(&[&be(volume.0)])
+}
+
+pub(super) fn claim_snapshot(volume: VolumeId, name: &str) -> Key<ClaimSnapshot> {
+    key(&[&be(volume.0), name.as_bytes()])
+}
+
+/// The records of a volume's snapshots, starting at the name `from`.
+pub(super) fn claim_snapshots(volume: VolumeId, from: &str) -> Span<ClaimSnapshot> {
+    Span::of_prefix(claim_snapshot(volume, "")).starting_at(claim_snapshot(volume, from))
 }
 
 pub(super) fn reference(stripe: StripeId, ino: Ino, window: u64) -> Key<Reference> {

@@ -19,6 +19,7 @@ use crate::types::{
     ShardIndex, SignedNotice, SlotSeq, StorageClass, StripeId, StripeRecord, TicketKey, Timestamp,
     TokenGrant, TokenUse, VolumeId, VolumePolicy, Weight,
 };
+use crate::wire::claims::{Hold, Stage, VolumeSize};
 use crate::wire::containers::Settings;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::ClientInfo;
@@ -610,6 +611,31 @@ records! {
         users: BTreeSet<String>,
         /// The client that should remove its files, and when it was deleted.
         deleted: Option<(Option<String>, Timestamp)>,
+    }
+
+    /// `BK`: the Kubernetes claim of a container volume. Level 5.
+    #[derive(Default)]
+    Claim {
+        /// `NAMESPACE/NAME`.
+        name: String,
+        is_single_node: bool,
+        stage: Stage,
+    }
+
+    /// `BH`: the latest hold of a container volume. Level 5.
+    HoldRecord {
+        hold: Hold,
+        /// The hold is free once none of these is open. A mount has two while it is upgraded.
+        sessions: Vec<SessionId>,
+        is_recallable: bool,
+        /// A recalled hold cannot be retaken.
+        is_recalled: bool,
+    }
+
+    /// `NK`: a snapshot that the CSI driver has created or deleted. Level 5.
+    ClaimSnapshot {
+        size: VolumeSize,
+        deleted: Option<Timestamp>,
     }
 
     /// `YE`: an event.

@@ -35,6 +35,9 @@ pub(super) fn change(
         if exists(txn, &keys::container_volume(volume))? {
             txn.delete(&keys::container_volume(volume));
         }
+        if exists(txn, &keys::hold(volume))? {
+            txn.delete(&keys::hold(volume));
+        }
         if exists(txn, &keys::encryption(volume))? {
             txn.delete(&keys::encryption(volume));
         }

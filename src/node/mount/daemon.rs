@@ -69,7 +69,7 @@ fn detach(request: &Request<'_>) -> anyhow::Result<()> {
     })
 }
 
-fn default_log(run_dir: &Path, at: &Path) -> PathBuf {
+pub(crate) fn default_log(run_dir: &Path, at: &Path) -> PathBuf {
     run_dir.join(format!("{}.log", mount_unit(at).name))
 }
 

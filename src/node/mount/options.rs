@@ -15,6 +15,7 @@ use crate::fuse::MountFlags;
 use crate::host::config::find;
 use crate::host::text::{print, size};
 use crate::types::limits::NAME_MAX;
+use crate::wire::claims::Hold;
 
 /// `HOST[:PORT][,HOST…]:/[SUBDIR]`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -134,6 +135,7 @@ pub(crate) const TABLE: &[(&str, Enforcer, Syntax)] = &[
     ("snapshot", Client, Checked(Options::set_snapshot)),
     ("snapdir", Client, Checked(Options::set_snapdir)),
     ("memory", Client, Checked(Options::set_memory)),
+    ("hold", Client, Checked(Options::set_hold)),
     // These only affect how the mount is started.
     ("nonempty", Neither, Switch(|to| to.nonempty = true)),
     ("bg", Neither, Switch(|to| to.bg = true)),
@@ -261,6 +263,14 @@ impl Options {
         Ok(())
     }
 
+    fn set_hold(&mut self, text: &str) -> anyhow::Result<()> {
+        let Some(hold) = Hold::parse(text) else {
+            bail!("only the Kubernetes driver sets the option hold: omit it")
+        };
+        self.view.hold = Some(hold);
+        Ok(())
+    }
+
     fn set_memory(&mut self, size: &str) -> anyhow::Result<()> {
         self.memory = Some(budget(size)?);
         Ok(())
@@ -342,7 +352,11 @@ mod tests {
             (it.view.clone(), it.memory, it.sync_on_close, it.inode32, it.flags.is_no_atime())
         };
         for (name, enforcer, syntax) in TABLE {
-            let value = if matches!(syntax, Value(_) | Checked(_)) { "=1G" } else { "" };
+            let value = match syntax {
+                _ if *name == "hold" => "=1:2:3:node",
+                Value(_) | Checked(_) => "=1G",
+                _ => "",
+            };
             let pairs = ["", "ro,user,nosymfollow,noatime,sync"]
                 .map(|before| (parse(before.into()), parse(format!("{before},{name}{value}"))));
             let reaches_client = pairs.iter().any(|(old, new)| of_client(old) != of_client(new));

@@ -24,7 +24,7 @@ use crate::wire::admin::{self, Request, Response};
 use crate::wire::events::Event;
 use crate::wire::mirrors::{self, Mirror};
 use crate::wire::servers::Description;
-use crate::wire::{self, metadata, retention, trust};
+use crate::wire::{self, claims, metadata, retention, trust};
 
 /// The timeout for connecting to the first monitor. It allows for a few attempts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -215,6 +215,14 @@ impl Admin {
             metadata::Response::Refused(refusal) => Err(refusal.into()),
             _ => Err(unexpected()),
         }
+    }
+
+    /// Sends a request about claims. Their changes are safe to repeat, so they need no receipt.
+    pub(crate) async fn claims(
+        &self,
+        request: claims::Request,
+    ) -> anyhow::Result<claims::Response> {
+        payload!(self.ask(&Request::Claims(request)).await?, Response::Claims)
     }
 
     /// Returns the cluster's status.

@@ -1,11 +1,15 @@
 //! The data for volume listings: each volume's settings and remaining capacity.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
 
-use super::Admin;
+use super::{Admin, payload};
 use crate::host::text::{print, when};
 use crate::types::Sealing;
+use crate::types::level::CLAIMS_LEVEL;
 use crate::wire::admin::{VolumeOutlook, VolumeStatus, counted};
+use crate::wire::claims;
 use crate::wire::retention::{Protection, Weakening, time_left};
 
 pub(crate) struct Volume {
@@ -13,6 +17,8 @@ pub(crate) struct Volume {
     /// `None` below level 3.
     pub(crate) outlook: Option<VolumeOutlook>,
     pub(crate) protection: Option<Protection>,
+    /// The `NAMESPACE/NAME` of its claim in Kubernetes.
+    pub(crate) claim: Option<String>,
 }
 
 impl Volume {
@@ -21,9 +27,18 @@ impl Volume {
         let outlooks = admin.outlook(&[]).await?.unwrap_or_default().volumes;
         let of = |id| outlooks.iter().find(|outlook| outlook.id == id).cloned();
         let protections = admin.protections().await?.unwrap_or_default();
+        let names = match admin.level() >= CLAIMS_LEVEL {
+            true => payload!(admin.claims(claims::Request::Names).await?, claims::Response::Names)?,
+            false => BTreeMap::new(),
+        };
         let listed = |status: VolumeStatus| {
             let protection = protections.iter().find(|one| one.volume == status.id).cloned();
-            Self { outlook: of(status.id), protection, status }
+            Self {
+                outlook: of(status.id),
+                protection,
+                claim: names.get(&status.id).cloned(),
+                status,
+            }
         };
         Ok(volumes.into_iter().map(listed).collect())
     }
@@ -42,6 +57,7 @@ impl Volume {
         ] {
             told[field] = outlook[field].clone();
         }
+        told["claim"] = json!(self.claim);
         told["protect_days"] = json!(self.protection.as_ref().map_or(0, |one| one.days));
         let pending = self.protection.iter().flat_map(|protection| &protection.pending);
         let change = |(change, seconds_left): &(Weakening, u64)| {

@@ -6,6 +6,13 @@ mod client;
 #[path = "../../../src/containers/csi/messages.rs"]
 mod messages;
 
+#[path = "../../../src/containers/csi/claim_messages.rs"]
+mod claim_messages;
+
+mod claims;
+
+use std::sync::Arc;
+
 use prost::Message;
 use tonic::Code::{
     self, Aborted, AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfRange,
@@ -17,21 +24,22 @@ use super::site::{PATIENCE, Site};
 use crate::common::runner::tests;
 use crate::common::wait_until;
 
-tests![csi_calls_follow_the_specification];
+tests![
+    csi_calls_follow_the_specification,
+    claims::an_exclusive_claim_fences_its_old_holders,
+    claims::snapshots_are_shown_and_copied_exactly
+];
 
 const MIB: i64 = 1 << 20;
-const CONTROLLER: &str = "host2/var/lib/okapifs-csi/controller/csi.sock";
-const NODE: &str = "host2/var/lib/kubelet/plugins/okapifs/csi.sock";
+const CONTROLLER: &str = "var/lib/okapifs-csi/controller/csi.sock";
+const NODE: &str = "var/lib/kubelet/plugins/okapifs/csi.sock";
 
-struct Driver(Site);
+/// The driver on the host with this number.
+struct Driver(Arc<Site>, u8);
 
 fn csi_calls_follow_the_specification() {
-    let driver = Driver(Site::new());
-    driver.0.run(1, "mkdir -p secret /mnt/okapi/k/media; ln -s media /mnt/okapi/k/link; echo host1 > secret/address");
-    driver.0.run(
-        1,
-        "okapifs token new --role client --reusable --subtree /k --volumes /k > secret/token",
-    );
+    let driver = Driver(site_with_secret(), 2);
+    driver.0.run(1, "mkdir /mnt/okapi/k/media; ln -s media /mnt/okapi/k/link");
     driver.0.fails(2, "okapifs csi node --name host2 --secret secret", "no kubelet uses");
     driver.0.run(2, "mkdir -p /var/lib/kubelet/plugins_registry /var/lib/okapifs-csi");
     driver.0.run(2, "mount --bind -o noexec /var/lib/okapifs-csi /var/lib/okapifs-csi");
@@ -43,6 +51,16 @@ fn csi_calls_follow_the_specification() {
     publication(&driver);
     overlaps_during_an_outage(&driver);
     deletion(&driver);
+}
+
+fn site_with_secret() -> Arc<Site> {
+    let site = Site::new();
+    site.run(1, "mkdir secret /mnt/okapi/k; echo host1 > secret/address");
+    site.run(
+        1,
+        "okapifs token new --role client --reusable --subtree /k --volumes /k > secret/token",
+    );
+    Arc::new(site)
 }
 
 fn registration(driver: &Driver) {
@@ -269,9 +287,10 @@ fn deletion(driver: &Driver) {
 
 impl Driver {
     fn start(&self) {
-        self.0.script(
-            "host spawn 2 csi okapifs csi node --name host2 --secret secret --ready-port 7079",
-        );
+        self.0.script(&format!(
+            "host spawn {0} csi okapifs csi node --name host{0} --secret secret --ready-port 7079",
+            self.1
+        ));
         wait_until("the node has joined", PATIENCE, || self.delete("missing"));
     }
 
@@ -337,12 +356,11 @@ impl Driver {
     ) -> Result<A, Code> {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().expect("started");
-        runtime.block_on(client::call(&self.0.path().join(socket), method, request)).map_err(
-            |status| {
-                assert!(!status.message().is_empty(), "{method} does not say why it has failed");
-                status.code()
-            },
-        )
+        let socket = self.0.path().join(format!("host{}/{socket}", self.1));
+        runtime.block_on(client::call(&socket, method, request)).map_err(|status| {
+            assert!(!status.message().is_empty(), "{method} does not say why it has failed");
+            status.code()
+        })
     }
 }
 

@@ -1,5 +1,7 @@
 //! The driver on a Kubernetes with two nodes, installed from `deploy/kubernetes.yaml`.
 
+mod claims;
+
 use serde_json::{Value, json};
 
 use super::site::{CHECKOUT, PATIENCE, Site, TOOLS};
@@ -12,6 +14,9 @@ tests![
     two_pods_share_a_database_through_every_failure,
     claims_are_isolated_and_follow_their_policies,
     mistakes_show_up_as_events,
+    claims::a_strict_claim_has_one_node_at_a_time,
+    claims::snapshots_and_clones_stay_in_their_namespace,
+    claims::interrupted_steps_and_deletions_in_any_order_leave_nothing,
 ];
 
 const WHY_LONG: &str = "each test starts its own Kubernetes";
@@ -213,8 +218,8 @@ fn mistakes_show_up_as_events() {
         (
             "clone",
             "dataSource",
-            json!({ "kind": "PersistentVolumeClaim", "name": "first" }),
-            "omit dataSource",
+            json!({ "kind": "PersistentVolumeClaim", "name": "missing" }),
+            "has no claim missing",
         ),
     ] {
         let mut wrong = claim(name, "okapifs");
@@ -322,7 +327,7 @@ impl Kubernetes {
         self.0.run(
             1,
             &format!(
-                "grep -q '{pattern}' <(kubectl get events --watch 2> /dev/null); kill $! || true"
+                "grep -q '{pattern}' <(kubectl get events -A --watch 2> /dev/null); kill $! || true"
             ),
         );
     }

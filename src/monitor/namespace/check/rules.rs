@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use super::super::extents::overlapping;
+
 use super::super::keys::{self, Fields, IdKind, Keyed};
 use super::super::orphans::NOBODY;
 use super::super::records::{
-    ContainerVolume, Dead, DeadShard, EarlyDrop, Entry, Grant, Guard, Holding, Inode,
-    InodeReservation, LinkName, LockDelegation, Locks, Move, Old, Orphan, Piece, Protection, Range,
-    Reference, Reservation, Session, Shard, SlotReply, Snapshot, Stripe, StripeState, Xattr,
+    Claim, ClaimSnapshot, ContainerVolume, Dead, DeadShard, EarlyDrop, Entry, Grant, Guard,
+    HoldRecord, Holding, Inode, InodeReservation, LinkName, LockDelegation, Locks, Move, Old,
+    Orphan, Piece, Protection, Range, Reference, Reservation, Session, Shard, SlotReply, Snapshot,
+    Stripe, StripeState, Xattr,
 };
 use super::super::stripes::shards;
 use super::super::txn::{exists, get, parse, scan};
@@ -64,6 +66,9 @@ impl<'a> Look<'a> {
             key if is::<LinkName>(key) => self.link_name(parse(pair)?),
             key if is::<Holding>(key) => self.holding(parse(pair)?),
             key if is::<ContainerVolume>(key) => self.container_volume(parse(pair)?),
+            key if is::<Claim>(key) => self.claimed(parse::<Claim>(pair)?.0),
+            key if is::<HoldRecord>(key) => self.claimed(parse::<HoldRecord>(pair)?.0),
+            key if is::<ClaimSnapshot>(key) => self.claimed(parse::<ClaimSnapshot>(pair)?.0.0),
             key if is::<EarlyDrop>(key) => self.early_drop(parse(pair)?),
             key if is::<Protection>(key) => self.protection(parse(pair)?),
             key if is::<Orphan>(key) => self.orphan(parse(pair)?),
@@ -412,6 +417,14 @@ impl<'a> Look<'a> {
         let is_sound = holdings::is_sound(self.read, (volume, op), &holding)?;
         self.demand(is_sound, || {
             format!("snapshot {op} of volume {volume} is said to hold what it cannot show")
+        });
+        Ok(())
+    }
+
+    fn claimed(&mut self, volume: VolumeId) -> Checked {
+        let has_volume = exists(self.read, &keys::container_volume(volume))?;
+        self.demand(has_volume, || {
+            format!("the deleted volume {volume} has a record of its claim")
         });
         Ok(())
     }

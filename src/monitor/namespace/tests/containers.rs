@@ -12,7 +12,7 @@ use crate::wire::trust::{FOREVER_S, TokenRefusal};
 const TOKEN: TokenHash = TokenHash([7; 32]);
 
 /// Returns a world, and a directory whose volumes the clients `a` and `b` may manage.
-fn with_home() -> (World, Ino) {
+pub(super) fn with_home() -> (World, Ino) {
     let mut world = World::with_history();
     let home = world.directory(Ino::ROOT, "home");
     let policy = ClientPolicy { admin: false, ..ClientPolicy::default() };
@@ -39,11 +39,11 @@ fn join(world: &mut World, name: &str, key: u8) -> Result<String, TokenRefusal> 
     }
 }
 
-fn by(client: &str, directory: Ino, change: Change) -> Action {
+pub(super) fn by(client: &str, directory: Ino, change: Change) -> Action {
     Action::Container { client: client.to_owned(), directory, change }
 }
 
-fn new_volume(world: &mut World, home: Ino, name: &str, settings: Settings) -> Ino {
+pub(super) fn new_volume(world: &mut World, home: Ino, name: &str, settings: Settings) -> Ino {
     let directory = world.directory(home, name);
     world.done(by("a", directory, Change::Create(settings)));
     directory
@@ -54,7 +54,7 @@ fn listed(world: &World, client: &str) -> Vec<Volume> {
 }
 
 #[track_caller]
-fn assert_refused(world: &mut World, action: Action, words: &str) {
+pub(super) fn assert_refused(world: &mut World, action: Action, words: &str) {
     let outcome = world.act(action);
     assert!(matches!(&outcome, Outcome::Refused(why) if why.contains(words)), "{outcome:?}");
 }

@@ -3,12 +3,12 @@
 use crate::monitor::founding::Founding;
 use crate::monitor::namespace::command::Command;
 use crate::monitor::namespace::records::{
-    Authority, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard, Described, EarlyDrop,
-    Encryption, Entry, EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode,
-    InodeReservation, LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord,
-    Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Recovery, Reference,
-    Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage,
-    Volume, VolumeHome, Xattr,
+    Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard,
+    Described, EarlyDrop, Encryption, Entry, EventRecord, Evicted, Goodbye, Grant, Guard, History,
+    HoldRecord, Holding, Inode, InodeReservation, LinkName, LockDelegation, Locks, MachineRecord,
+    Master, Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt,
+    Recovery, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token,
+    TokenTerms, Usage, Volume, VolumeHome, Xattr,
 };
 use crate::wire::formats::{check, formats};
 
@@ -18,6 +18,9 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Command,
         Founding,
         Authority,
+        Claim,
+        ClaimSnapshot,
+        HoldRecord,
         Client,
         Cluster,
         ContainerVolume,

@@ -3,6 +3,7 @@
 
 mod attrs;
 mod chains;
+mod claims;
 mod compaction;
 mod containers;
 mod content;

@@ -287,6 +287,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::AgentReport(_)
         | Call::Ping => true,
         Call::OpenSession { .. }
+        | Call::OpenHolding { .. }
         | Call::OldReplies { .. }
         | Call::Query { .. }
         | Call::AwaitLocks { .. }

@@ -49,7 +49,10 @@ impl Leadership {
         self.check_not_revoked(caller.identity(), &request)?;
         match request {
             Request::OpenSession { client, nonce } => {
-                self.open_session(caller, client, nonce).await
+                self.open_session(caller, client, nonce, None).await
+            }
+            Request::OpenHolding { client, nonce, hold } => {
+                self.open_session(caller, client, nonce, Some(hold)).await
             }
             Request::Attach(attach) => self.attach(caller, attach, None).await,
             Request::Reattach { attach, detached } => {

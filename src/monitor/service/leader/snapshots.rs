@@ -13,9 +13,10 @@ use super::Leadership;
 use super::state::evicted::replaces;
 use crate::crypto::Role;
 use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::Evicted;
+use crate::monitor::namespace::{holds, query};
 use crate::types::{FileKind, Ino, SessionId, VolumeId};
+use crate::wire::claims::MOUNTS_DIR;
 use crate::wire::metadata::Refusal;
 
 impl Leadership {
@@ -38,14 +39,33 @@ impl Leadership {
         volumes: &[VolumeId],
         action: Action,
     ) -> Result<Vec<String>, Refusal> {
+        self.after_writes(volumes, self.submit_about(action)).await
+    }
+
+    /// Like [`Self::submit_after_writes`], for any work that makes a snapshot.
+    pub(super) async fn after_writes(
+        &self,
+        volumes: &[VolumeId],
+        work: impl Future<Output = Result<(), Refusal>>,
+    ) -> Result<Vec<String>, Refusal> {
         let returned = self.returned_mounts()?;
         // Recall directories first, because that reveals files that the leader did not know of.
         for kind in [FileKind::Directory, FileKind::Regular] {
             try_join_all(volumes.iter().map(|volume| self.recall_in(*volume, kind))).await?;
         }
-        self.submit_about(action).await?;
+        work.await?;
+        let mut holders: Vec<SessionId> = Vec::new();
+        for volume in volumes {
+            holders.extend(
+                holds::latest(&*self.store, *volume)?.into_iter().flat_map(|it| it.sessions),
+            );
+        }
         let mut absent = BTreeSet::new();
         for (session, Evicted { owner, client, .. }) in query::evicted_mounts(&*self.store)? {
+            // A claim's mount writes only to its own volume, and only while it has the hold.
+            if client.mountpoint.starts_with(MOUNTS_DIR) && !holders.contains(&session) {
+                continue;
+            }
             // A revoked client's mount can never return to save its writes.
             let member = query::member(&*self.store, Role::Client, &owner)?;
             if !returned.contains(&session) && member.is_none_or(|member| !member.revoked) {

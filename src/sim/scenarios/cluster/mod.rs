@@ -7,6 +7,7 @@ mod crashes;
 mod damage;
 mod fast_servers;
 mod files;
+mod holds;
 mod in_flight;
 mod janitor;
 mod killed_mounts;

@@ -5,8 +5,9 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
-use rustix::io::Errno;
+use rustix::fs::{FallocateFlags, fallocate};
+
+use crate::env::system::copy::next_data;
 
 const CHUNK_BYTES: u64 = 1 << 20;
 /// The unit in which an existing file is compared and rewritten.
@@ -17,16 +18,6 @@ const BLOCK_BYTES: usize = 64 << 10;
 pub(super) enum Failure {
     Source(io::Error),
     Copy(io::Error),
-}
-
-/// Returns the first data of a file from `offset` on, if there is any.
-fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
-    match seek(file, SeekFrom::Data(offset)) {
-        Ok(start) => Ok(Some(start..seek(file, SeekFrom::Hole(start))?)),
-        Err(Errno::NXIO) => Ok(None),
-        Err(Errno::INVAL | Errno::NOTSUP) => Ok(Some(offset..u64::MAX)),
-        Err(errno) => Err(errno.into()),
-    }
 }
 
 /// Visits the source's bytes wherever it has data, or the copy has. Stops and returns

@@ -11,6 +11,7 @@ use crate::monitor::service::vault::LOCKED;
 use crate::types::level::{ENCRYPTION_LEVEL, NEW_MASTER_KEY_LEVEL};
 use crate::types::{Errno, Ino, KeyId, OpSeq, Sealing, Secret, VolumeId};
 use crate::wire::admin::Request;
+use crate::wire::claims;
 use crate::wire::containers::{self, Change};
 use crate::wire::events::EventKind;
 use crate::wire::keys::Lent;
@@ -80,6 +81,10 @@ impl Leadership {
                 directory,
                 change: Change::Create(settings),
             }) => (*directory, settings.sealing.is_some()),
+            Request::Claims(claims::Request::Change {
+                directory,
+                change: claims::Change::Create(new),
+            }) => (*directory, new.settings.sealing.is_some()),
             _ => return Ok(()),
         };
         let read = &*self.store;

@@ -3,7 +3,7 @@
 mod clones;
 mod keys;
 mod owners;
-mod policy;
+pub(super) mod policy;
 mod readmission;
 mod tickets;
 mod trust;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::monitor::namespace::{query, records};
 use crate::monitor::service::leader::clients::recall::GRANT_SCAN_INTERVAL;
 use crate::monitor::service::leader::state::policy::{
-    Restriction, changes, finishes_with_grant, serves_grant,
+    Restriction, Writers, changes, finishes_with_grant, serves_grant,
 };
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::StoreError;
@@ -17,12 +17,12 @@ use crate::wire::mutations::Op;
 use crate::wire::queries::Query;
 
 /// How long a client's mounts may take to save their changes.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The guard that [`Leadership::stop_writers`] returns.
 pub(crate) struct StoppedWriters<'a> {
     leader: &'a Leadership,
-    client: String,
+    writers: Writers,
     /// Whether the client's mounts have returned all their grants in time.
     pub(crate) have_saved: bool,
 }
@@ -30,7 +30,7 @@ pub(crate) struct StoppedWriters<'a> {
 impl Drop for StoppedWriters<'_> {
     fn drop(&mut self) {
         let listed = &mut self.leader.state.lock().becoming_read_only;
-        listed.extract_if(.., |other| *other == self.client).next();
+        listed.extract_if(.., |other| *other == self.writers).next();
     }
 }
 
@@ -60,11 +60,28 @@ impl Leadership {
         restriction.forbids(session, op, &*self.store).map_err(Refusal::from)
     }
 
-    /// Returns true if [`Self::stop_writers`] applies to the session's client.
+    /// Returns true if [`Self::refuse_new_writes`] applies to the session.
     fn is_stopped(&self, session: SessionId) -> Result<bool, Refusal> {
-        let clients = self.state.lock().becoming_read_only.clone();
-        Ok(!clients.is_empty()
-            && query::session(&*self.store, session)?.is_some_and(|it| clients.contains(&it.owner)))
+        let stopped = self.state.lock().becoming_read_only.clone();
+        let is_among = |record: records::Session| {
+            stopped.iter().any(|writers| match writers {
+                Writers::OfClient(client) => *client == record.owner,
+                Writers::Sessions(sessions) => sessions.contains(&session),
+            })
+        };
+        Ok(!stopped.is_empty() && query::session(&*self.store, session)?.is_some_and(is_among))
+    }
+
+    /// These mounts get no new grants while the result lives.
+    pub(crate) fn refuse_new_writes(&self, writers: Writers) -> StoppedWriters<'_> {
+        self.state.lock().becoming_read_only.push(writers.clone());
+        StoppedWriters { leader: self, writers, have_saved: false }
+    }
+
+    /// Waits until these stopped sessions have returned all their grants, or have ended.
+    pub(crate) async fn recall_from(&self, sessions: &[SessionId]) -> Result<(), Refusal> {
+        self.wait_for_proposed().await?;
+        self.recall_where(|holder, _| Ok(sessions.contains(&holder))).await
     }
 
     /// Returns the error for a query that the session may not make, or `None` if it may.
@@ -84,13 +101,10 @@ impl Leadership {
     /// Lets a client's mounts save their buffered changes before it loses the right to write. They
     /// get no new grants while the result lives.
     pub(crate) async fn stop_writers(&self, client: &str) -> Result<StoppedWriters<'_>, Refusal> {
-        self.state.lock().becoming_read_only.push(client.to_owned());
-        let mut stopped =
-            StoppedWriters { leader: self, client: client.to_owned(), have_saved: false };
-        self.wait_for_proposed().await?;
+        let mut stopped = self.refuse_new_writes(Writers::OfClient(client.to_owned()));
         let sessions =
             Vec::from_iter(self.sessions_of_client(client)?.into_iter().map(|(id, _)| id));
-        let recall = self.recall_where(|holder, _| Ok(sessions.contains(&holder)));
+        let recall = self.recall_from(&sessions);
         if let Ok(recalled) = tokio::time::timeout(SAVE_TIMEOUT, recall).await {
             recalled?;
             // An eviction ends grants too, but saves nothing.

@@ -21,6 +21,7 @@ use crate::monitor::service::leader::Leadership;
 use crate::types::level::MACHINES_LEVEL;
 use crate::types::{ClientPolicy, IdRange, Ino, TokenGrant, TokenHash, TokenRole};
 use crate::wire::admin;
+use crate::wire::claims;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::registry::machine_of_agent;
@@ -203,6 +204,7 @@ impl Leadership {
         let begins = matches!(
             request,
             Request::OpenSession { .. }
+                | Request::OpenHolding { .. }
                 | Request::Attach(_)
                 | Request::Reattach { .. }
                 | Request::Register(_)
@@ -265,6 +267,7 @@ impl Leadership {
             | admin::Request::Placement => true,
             // These requests check the policy themselves.
             admin::Request::Mirror(_) | admin::Request::Containers(_) => true,
+            admin::Request::Claims(request) if *request != claims::Request::Names => true,
             _ => policy.admin || policy.subtree.is_empty(),
         };
         may.then_some(()).ok_or(Refusal::Forbidden)

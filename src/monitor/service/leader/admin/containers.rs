@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::containers;
 use crate::monitor::service::leader::Leadership;
+use crate::types::VolumeId;
 use crate::wire::admin::Response;
 use crate::wire::containers::{Change, Request};
 use crate::wire::metadata::Refusal;
@@ -38,6 +39,7 @@ impl Leadership {
                     return self.begin_volume(directory, action).await;
                 }
                 self.submit_about(action).await?;
+                self.evict_recalled_holder(VolumeId::of(directory)).await?;
                 if change == Change::ForceDelete {
                     self.give_up_key(directory)?;
                 }

@@ -1,6 +1,7 @@
 //! The leader's handling of administrative commands, status and health.
 
 mod activity;
+mod claims;
 mod containers;
 mod exposure;
 pub(crate) mod health;

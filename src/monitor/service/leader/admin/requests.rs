@@ -15,7 +15,7 @@ use crate::monitor::store::{Read, Store, StoreError};
 use crate::types::{Ino, Limit, ServerId, VolumeId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::metadata::Refusal;
-use crate::wire::{containers, mirrors};
+use crate::wire::{claims, containers, mirrors};
 
 /// The maximum number of records that one step of a check examines.
 const CHECK_RECORDS: u64 = 5_000;
@@ -159,6 +159,9 @@ impl Leadership {
             Request::Containers(request) => {
                 self.serve_containers(by.name.clone(), id, request).await
             }
+            Request::Claims(request) => {
+                self.serve_claims(by.name.clone(), request).await.map(Response::Claims)
+            }
             Request::Snapshots => {
                 self.on_snapshot(query::all_snapshots).await.map(Response::Snapshots)
             }
@@ -287,6 +290,7 @@ fn changes_files(request: &Request) -> bool {
             | Request::CreateEncrypted { .. }
             | Request::Encrypt { .. }
             | Request::NewKey { .. }
+            | Request::Claims(claims::Request::Change { .. })
             | Request::Mirror(mirrors::Request::Snapshot { .. })
     )
 }

@@ -15,8 +15,10 @@ use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::monitor::store::StoreError;
 use crate::types::level::SHORT_TERM_LEVEL;
+use crate::types::limits::NAME_MAX;
 use crate::types::timing::LEASE;
 use crate::types::{Ino, LeaseStamp, SessionId, Slot, SlotSeq, VolumeId};
+use crate::wire::claims::Hold;
 use crate::wire::leases::GiveBack;
 use crate::wire::metadata::{
     Attach, ClientInfo, PINS_MAX, Refusal, Renew, Renewed, Response, SessionEntry, SessionOpened,
@@ -34,6 +36,7 @@ impl Leadership {
         caller: &Origin,
         client: ClientInfo,
         nonce: u128,
+        hold: Option<Hold>,
     ) -> Result<Response, Refusal> {
         check_client(&client)?;
         match client.is_mount() {
@@ -41,13 +44,21 @@ impl Leadership {
             false => log::debug!("the janitor of {} begins to work", client.host),
         }
         let owner = caller.identity().name.clone();
-        match self.submit(Action::OpenSession { owner, client, nonce }).await? {
+        let action = match hold {
+            Some(hold) if hold.node.len() > NAME_MAX => {
+                return Err(Refusal::Malformed("the node's name is too long".to_owned()));
+            }
+            Some(hold) => Action::OpenHolding { owner, client, nonce, hold },
+            None => Action::OpenSession { owner, client, nonce },
+        };
+        match self.submit(action).await? {
             Outcome::Session(session) => {
                 self.state.lock().sessions.opened(session, self.clock.monotonic());
                 self.attached(caller, session)
             }
             Outcome::Refused(why) => Err(Refusal::Malformed(why)),
             Outcome::NoSession => Err(Refusal::Revoked),
+            Outcome::Held(_) => Err(Refusal::Fenced),
             other => Err(Refusal::Malformed(format!(
                 "unexpected response to a session request: {other:?}"
             ))),

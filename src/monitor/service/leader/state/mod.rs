@@ -89,9 +89,9 @@ pub(crate) struct State {
     pub(crate) last_called: HashMap<SessionId, OriginId>,
     /// The restrictions of the attached sessions that have any.
     pub(crate) restricted: HashMap<SessionId, Arc<Restriction>>,
-    /// Clients that get no new grants, because they are about to lose the right to write. Each is
+    /// Mounts that get no new grants, because they are about to lose the right to write. Each is
     /// listed once for each command that waits for it.
-    pub(crate) becoming_read_only: Vec<String>,
+    pub(crate) becoming_read_only: Vec<policy::Writers>,
     /// The key that signs the tickets for each server.
     pub(crate) ticket_keys: BTreeMap<ServerId, TicketKey>,
     /// The server that uses each connection.

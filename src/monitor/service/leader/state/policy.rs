@@ -34,6 +34,13 @@ struct Subtree {
     root: Option<Ino>,
 }
 
+/// Mounts that get no new grants while they save their changes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Writers {
+    OfClient(String),
+    Sessions(Vec<SessionId>),
+}
+
 impl Restriction {
     /// Resolves a policy against the current state. Returns `None` if it allows everything.
     pub(crate) fn of(policy: &ClientPolicy, state: &dyn Read) -> Result<Option<Self>, StoreError> {

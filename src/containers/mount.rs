@@ -1,6 +1,6 @@
-//! The one mount that all containers on this machine share.
+//! The mounts from which containers get their volumes.
 //!
-//! It is an ordinary background mount with a keeper. The plugin or driver that starts it can
+//! Each is an ordinary background mount with a keeper. The plugin or driver that starts it can
 //! therefore be restarted or upgraded without any effect on running containers.
 
 use std::ffi::OsStr;
@@ -25,13 +25,20 @@ use crate::host::config::node_dir::make_dir;
 use crate::node::mount::keeper::abort_if_stuck;
 use crate::node::mount::options::{Options, Source};
 
-pub(super) struct SharedMount {
-    at: PathBuf,
-    run_file: PathBuf,
-    program: PathBuf,
-    options: Vec<String>,
+/// A place for a mount, and the way to start it.
+#[derive(Clone)]
+pub(super) struct Mount {
+    /// Contains the mountpoint and the run file. Only root can enter it.
+    pub(super) dir: PathBuf,
+    pub(super) program: PathBuf,
+    pub(super) options: Vec<String>,
     /// The `cgroup.procs` files of the cgroups in which the mount runs.
-    cgroups: Arc<[File]>,
+    pub(super) cgroups: Arc<[File]>,
+}
+
+/// The mount that the containers on this machine share.
+pub(super) struct SharedMount {
+    pub(super) mount: Mount,
     starting: Mutex<()>,
     _lock: DirLock,
 }
@@ -48,11 +55,12 @@ impl SharedMount {
         make_dir(run_dir, 0o700).context("this command must run as root")?;
         Ok(Self {
             _lock: DirLock::take(run_dir)?,
-            at: run_dir.join("mount"),
-            run_file: run_dir.join("mount.json"),
-            program,
-            options: options.to_vec(),
-            cgroups: cgroups.into(),
+            mount: Mount {
+                dir: run_dir.to_owned(),
+                program,
+                options: options.to_vec(),
+                cgroups: cgroups.into(),
+            },
             starting: Mutex::default(),
         })
     }
@@ -61,19 +69,16 @@ impl SharedMount {
     /// descriptor cannot lead to the local directory beneath the mount.
     pub(super) fn open(&self, cluster: &Cluster, subtree: &str) -> Result<Dir, Error> {
         let _starting = self.starting.lock();
-        if self.entry()?.is_none() {
-            make_dir(&self.at, 0o700)?;
-            self.start(cluster, subtree)?;
-        } else if self.is_dead()? {
-            self.start(cluster, subtree)?;
+        if !self.mount.is_alive()? {
+            self.mount.start(cluster, subtree)?;
         }
-        let root = Dir::open(&self.at)?;
+        let root = Dir::open(&self.mount.path())?;
         if root.attribute("", "user.okapifs.cluster")?
             != Some(cluster.credentials.identity().cluster.to_string())
         {
             return Err(Error::Refused(format!(
                 "{} is not a mount of this machine's cluster: stop its containers, and unmount it",
-                self.at.display()
+                self.mount.path().display()
             )));
         }
         Ok(root)
@@ -81,31 +86,41 @@ impl SharedMount {
 
     /// Returns a path of the filesystem relative to the mount. `subtree` is what a new mount shows.
     pub(super) fn relative<'a>(&self, path: &'a Path, subtree: &str) -> Result<&'a Path, Error> {
-        let top = self.entry()?.map_or(Ok(subtree.into()), |entry| shown_by(&entry))?;
+        let top = self.mount.entry()?.map_or(Ok(subtree.into()), |entry| shown_by(&entry))?;
         path.strip_prefix(&top).map_err(|_| Error::Refused(format!(
             "this machine mounts only {}, which does not contain {}: change the client's --subtree, and restart the machine",
             top.display(), path.display()
         )))
     }
+}
 
-    pub(super) fn path(&self) -> &Path {
-        &self.at
+impl Mount {
+    pub(super) fn path(&self) -> PathBuf {
+        self.dir.join("mount")
+    }
+
+    pub(super) fn run_file(&self) -> PathBuf {
+        self.dir.join("mount.json")
+    }
+
+    pub(super) fn is_alive(&self) -> anyhow::Result<bool> {
+        Ok(self.entry()?.is_some() && !self.is_dead()?)
     }
 
     pub(super) fn entry(&self) -> anyhow::Result<Option<MountEntry>> {
-        fuse::mounted_at(&self.at).context("cannot read the mount table")
+        fuse::mounted_at(&self.path()).context("cannot read the mount table")
     }
 
     /// Returns true if the mount's daemon and its keeper have both died.
     pub(super) fn is_dead(&self) -> anyhow::Result<bool> {
-        abort_if_stuck(&self.at)?;
-        Ok(fuse::is_dead(&self.at))
+        abort_if_stuck(&self.path())?;
+        Ok(fuse::is_dead(&self.path()))
     }
 
     /// Upgrades the mount if its program has been replaced.
     pub(super) fn upgrade(&self) -> anyhow::Result<()> {
         if let Some(daemon) =
-            Running::read(&self.run_file).filter(|it| it.is_outdated(&self.program))
+            Running::read(&self.run_file()).filter(|it| it.is_outdated(&self.program))
         {
             log::info!("upgrading the mount of process {}", daemon.pid);
             daemon.signal(libc::SIGUSR2)?;
@@ -113,20 +128,23 @@ impl SharedMount {
         Ok(())
     }
 
-    fn start(&self, cluster: &Cluster, subtree: &str) -> anyhow::Result<()> {
+    pub(super) fn start(&self, cluster: &Cluster, subtree: &str) -> anyhow::Result<()> {
+        if self.entry()?.is_none() {
+            make_dir(&self.path(), 0o700)?;
+        }
         let mut command = Command::new(&self.program);
         command
             .arg("mount")
             .arg("--cluster")
             .arg(&cluster.config_dir)
             .arg("--ready")
-            .arg(&self.run_file);
+            .arg(self.run_file());
         // An engine may have left empty directories here while nothing was mounted. Containers in
         // user namespaces need `idmap`, which cannot be added later.
         command
             .args(["-o", "nodev,nonempty,idmap"])
             .args(self.options.iter().flat_map(|list| ["-o", list]));
-        command.arg("--").arg(format!("{}:{subtree}", cluster.monitors.join(","))).arg(&self.at);
+        command.arg("--").arg(format!("{}:{subtree}", cluster.monitors.join(","))).arg(self.path());
         let cgroups = Arc::clone(&self.cgroups);
         // SAFETY: the closure only writes to open files, and does not allocate.
         unsafe {
@@ -137,7 +155,7 @@ impl SharedMount {
             .with_context(|| format!("{} cannot be run", self.program.display()))?;
         let said = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "{}", said.trim().trim_start_matches("okapifs: "));
-        log::info!("mounted {subtree} on {}", self.at.display());
+        log::info!("mounted {subtree} on {}", self.path().display());
         Ok(())
     }
 }

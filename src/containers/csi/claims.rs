@@ -1,0 +1,62 @@
+//! The driver's requests to the monitors about claims. All calls block.
+
+use std::sync::Arc;
+
+use crate::containers::calls::Error;
+use crate::containers::options::is_name;
+use crate::containers::volumes::Volumes;
+use crate::tools::admin::{self, payload};
+use crate::types::Ino;
+use crate::types::level::{CLAIMS_LEVEL, CONTAINERS_LEVEL};
+use crate::wire::claims::{Change, Request, Response, Snapshot, Volume};
+
+#[derive(Clone)]
+pub(super) struct Claims(pub(super) Arc<Volumes>);
+
+impl Claims {
+    /// Lists all live volumes, or the one with this name. The list is empty below level 5.
+    pub(super) fn list(&self, name: Option<&str>) -> Result<Vec<Volume>, Error> {
+        if name.is_some_and(|name| !is_name(name)) {
+            return Ok(Vec::new());
+        }
+        let request = Request::List { name: name.map(str::to_owned) };
+        Ok(admin::run_at(&(self.0.cluster)()?, CONTAINERS_LEVEL, async |admin| {
+            // The level is 0 while the connection is broken, which must not hide a hold.
+            if admin.level() == CONTAINERS_LEVEL {
+                return Ok(Vec::new());
+            }
+            payload!(admin.claims(request).await?, Response::Volumes)
+        })?)
+    }
+
+    pub(super) fn get(&self, name: &str) -> Result<Option<Volume>, Error> {
+        Ok(self.list(Some(name))?.pop())
+    }
+
+    /// Returns a live volume. Below level 5, the error says what to upgrade.
+    pub(super) fn find(&self, name: &str) -> Result<Volume, Error> {
+        let request = Request::List { name: Some(name.to_owned()) };
+        let mut found = payload!(self.ask(request)?, Response::Volumes)?;
+        found.pop().ok_or_else(|| Error::NotFound(name.to_owned()))
+    }
+
+    pub(super) fn find_snapshot(&self, volume: &Volume, name: &str) -> Result<Snapshot, Error> {
+        let request =
+            Request::Snapshot { directory: volume.container.directory, name: name.to_owned() };
+        payload!(self.ask(request)?, Response::Snapshot)?.ok_or_else(|| {
+            Error::Refused(format!(
+                "{} has no snapshot {name}: `okapifs snapshot list` shows the existing ones",
+                volume.path
+            ))
+        })
+    }
+
+    /// Returns the disconnected mounts whose unsaved writes a new snapshot may lack.
+    pub(super) fn change(&self, directory: Ino, change: Change) -> Result<Vec<String>, Error> {
+        Ok(payload!(self.ask(Request::Change { directory, change })?, Response::Changed)?)
+    }
+
+    fn ask(&self, request: Request) -> anyhow::Result<Response> {
+        admin::run_at(&(self.0.cluster)()?, CLAIMS_LEVEL, async |admin| admin.claims(request).await)
+    }
+}
