@@ -81,7 +81,7 @@ pub enum ConnectError {
     Expired(#[from] RenewError),
     /// The monitors refuse this client.
     #[error("the monitors refuse this client: {0}")]
-    Refused(#[from] Refusal),
+    Refused(Refusal),
     /// The lock file that shows that this process is alive cannot be created.
     #[error(transparent)]
     RunLock(#[from] LockError),
@@ -101,4 +101,11 @@ pub enum ConnectError {
         "no snapshot {0} shows that directory: `okapifs snapshot list` shows each volume's snapshots"
     )]
     NoSnapshot(String),
+}
+
+// With `#[from]`, the refusal would be printed twice: in the message and as its cause.
+impl From<Refusal> for ConnectError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
 }

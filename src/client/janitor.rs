@@ -212,10 +212,8 @@ impl Janitor {
 
     async fn close_session(&mut self) {
         if let Some(mut rewriter) = self.rewriter.take() {
-            // Stop the renewals first, because one that races with the close would open a new
-            // session.
             rewriter.background.shutdown().await;
-            rewriter.session.close().await;
+            rewriter.session.end().await;
             *self.session.lock() = None;
         }
     }

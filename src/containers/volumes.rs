@@ -4,6 +4,7 @@
 //! on any machine. All calls block.
 
 use std::ffi::OsStr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -161,13 +162,19 @@ impl Volumes {
 
     fn try_create(home: &Dir, name: &OsStr, convert: Convert<'_>) -> Result<(), Error> {
         let is_new = make_dir(home, name, 0o755)?;
-        let dir = if_there(home.dir(name))?.ok_or_else(|| {
-            Error::Invalid(format!(
+        let raced =
+            || Error::Busy(format!("another machine's attempt to create {}", name.display()));
+        let found = || if_there(home.metadata(name)).map(|it| it.map(|it| (it.is_dir(), it.ino())));
+        let before = found()?.ok_or_else(raced)?;
+        if !before.0 {
+            return Err(Error::Invalid(format!(
                 "{} is not a directory: choose another name",
                 home.path_of(name).display()
-            ))
-        })?;
-        match convert(inode(&dir)?) {
+            )));
+        }
+        match home.dir(name).map_err(Error::from).and_then(|dir| convert(inode(&dir)?)) {
+            // The machine that has removed the directory reports the real reason.
+            Err(_) if found()? != Some(before) => Err(raced()),
             Err(Error::Refused(why)) => {
                 // The monitors refuse this if another machine has made it a volume meanwhile.
                 if is_new && let Err(error) = home.remove(name, true) {

@@ -44,6 +44,8 @@ impl Shared {
     pub(super) async fn guard_end(&self, ino: Ino) {
         match self.fs.getattr(ino).await {
             Ok(attr) => self.tell_end(&attr).await,
+            // Every write fails then, and the truncation does too.
+            Err(_) if self.fs.session.is_revoked() => {}
             Err(errno) => log::warn!("the size of inode {ino} is not known: {errno}"),
         }
     }

@@ -16,7 +16,8 @@ pub(super) enum Checker {
     Locks,
     /// A snapshot did not show the file as it was, or changed afterwards.
     Snapshots,
-    /// A change of a claim's old holder landed after a new one had started, or a synced one is lost.
+    /// A change of a claim's old holder landed after a new one had started, or a synced one is
+    /// lost.
     Holds,
     /// The change feed lost, repeated or reordered a change without a gap, or revealed too much.
     Feed,

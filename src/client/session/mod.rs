@@ -295,7 +295,7 @@ impl Session {
     }
 
     /// Ends the session. Everything must already be committed and released.
-    pub(crate) async fn close(&self) {
+    async fn close(&self) {
         self.tell(&Request::CloseSession(self.id())).await;
     }
 

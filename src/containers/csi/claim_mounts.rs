@@ -71,7 +71,7 @@ impl ClaimMounts {
     pub(super) fn release(self: &Arc<Self>, name: &str) -> anyhow::Result<()> {
         let (this, name) = (Arc::clone(self), name.to_owned());
         let release = move || match this.lock(&name).and_then(|it| Ok(it.stop_if_unused()?)) {
-            Ok(()) | Err(Error::Busy(_)) => {}
+            Ok(_) | Err(Error::Busy(_)) => {}
             Err(error) => log::warn!("the mount of {name} will be stopped later: {error}"),
         };
         std::thread::Builder::new().spawn(release).map(drop).context("cannot start a thread")
@@ -110,34 +110,36 @@ impl Locked<'_> {
             return Ok(Some(root));
         }
         drop(root);
-        self.stop_if_unused()?;
-        match self.mount.entry()? {
-            None => Ok(None),
-            Some(_) => Err(Error::Unavailable(format!(
-                "node {} has lost this claim to another node, or was revoked: delete the claim's old pods on this node",
-                self.all.node_name
-            ))),
-        }
+        if self.stop_if_unused()? { Ok(None) } else { Err(self.lost()) }
     }
 
     /// Takes the next generation of a volume's hold, and mounts the volume.
     pub(super) fn start_holding(&self, volume: &Volume, options: &str) -> Result<Dir, Error> {
         let (directory, generation) = (volume.container.directory, volume.generation);
-        let node = self.all.node_name.clone();
+        let (node, record) = (self.all.node_name.clone(), self.mount.dir.join("generation"));
+        // The pods of a dead mount stay fenced if another node has had the claim since.
+        if fs::read_to_string(&record).is_ok_and(|held| held != generation.to_string())
+            && !self.stop_if_unused()?
+        {
+            return Err(self.lost());
+        }
         match &volume.holder {
             Some(Holder { is_recallable: true, .. }) => {
                 self.all.claims.change(directory, Change::Recall { generation })?;
             }
             Some(Holder { node: holder, .. }) if *holder != node => {
                 return Err(Error::Unavailable(format!(
-                    "node {holder} holds this ReadWriteOnce claim: stop its pods there. A Deployment needs the strategy Recreate, or a ReadWriteMany claim"
+                    "node {holder} holds this ReadWriteOnce claim until its pods have stopped and their writes are saved. A Deployment needs the strategy Recreate, or a ReadWriteMany claim"
                 )));
             }
             // The new mount closes the sessions of this node's dead ones.
             _ => {}
         }
         let hold = Hold { directory, generation: generation + 1, nonce: SystemRandom.u64(), node };
-        self.start(volume, &format!("hold={hold},{options}"))
+        let root = self.start(volume, &format!("hold={hold},{options}"))?;
+        fs::write(&record, hold.generation.to_string())
+            .with_context(|| format!("{} cannot be written", record.display()))?;
+        Ok(root)
     }
 
     pub(super) fn start(&self, volume: &Volume, options: &str) -> Result<Dir, Error> {
@@ -147,11 +149,15 @@ impl Locked<'_> {
         self.root()
     }
 
-    /// Saves the mount's changes however long that takes, and then ends it with its hold.
-    pub(super) fn stop_if_unused(&self) -> anyhow::Result<()> {
+    /// Saves the mount's changes however long that takes, and then ends it with its hold. Returns
+    /// false if pods use it.
+    pub(super) fn stop_if_unused(&self) -> anyhow::Result<bool> {
         let (mount, at) = (&self.mount, self.mount.path());
-        if !mount.dir.exists() || is_bound(mount, &MountEntry::all()?) {
-            return Ok(());
+        if !mount.dir.exists() {
+            return Ok(true);
+        }
+        if is_bound(mount, &MountEntry::all()?) {
+            return Ok(false);
         }
         let log = default_log(&default_run_dir(), &at);
         if mount.is_alive()?
@@ -168,7 +174,14 @@ impl Locked<'_> {
         if fs::read_to_string(&log).is_ok_and(|text| !text.contains("ERROR")) {
             remove_if_exists(&log)?;
         }
-        Ok(())
+        Ok(true)
+    }
+
+    fn lost(&self) -> Error {
+        Error::Unavailable(format!(
+            "node {} has lost this claim to another node, or was revoked: delete the claim's old pods on this node, and look for their unsaved data in its /var/spool/okapifs/parked",
+            self.all.node_name
+        ))
     }
 
     /// The descriptor cannot lead to the local directory beneath the mount.

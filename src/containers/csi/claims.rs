@@ -41,14 +41,22 @@ impl Claims {
     }
 
     pub(super) fn find_snapshot(&self, volume: &Volume, name: &str) -> Result<Snapshot, Error> {
-        let request =
-            Request::Snapshot { directory: volume.container.directory, name: name.to_owned() };
-        payload!(self.ask(request)?, Response::Snapshot)?.ok_or_else(|| {
+        self.get_snapshot(volume, name)?.ok_or_else(|| {
             Error::Refused(format!(
                 "{} has no snapshot {name}: `okapifs snapshot list` shows the existing ones",
                 volume.path
             ))
         })
+    }
+
+    pub(super) fn get_snapshot(
+        &self,
+        volume: &Volume,
+        name: &str,
+    ) -> Result<Option<Snapshot>, Error> {
+        let request =
+            Request::Snapshot { directory: volume.container.directory, name: name.to_owned() };
+        Ok(payload!(self.ask(request)?, Response::Snapshot)?)
     }
 
     /// Returns the disconnected mounts whose unsaved writes a new snapshot may lack.

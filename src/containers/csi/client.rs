@@ -7,7 +7,8 @@ use tonic::transport::Endpoint;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
-/// `method` is a service and a call, such as `Controller/CreateVolume`. `Claims` is our own service.
+/// `method` is a service and a call, such as `Controller/CreateVolume`. `Claims` is our own
+/// service.
 pub(crate) async fn call<A: Message + Default + 'static>(
     socket: &Path,
     method: &str,

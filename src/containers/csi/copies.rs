@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use parking_lot::Mutex;
+use rustix::io::Errno;
 
 use super::claim_mounts::{ClaimMounts, Locked, sync};
 use super::claims::Claims;
@@ -50,7 +51,7 @@ impl Copies {
         match states.get(name) {
             Some(State::Failed(_, why)) => {
                 return Err(Error::Unavailable(format!(
-                    "the copy has failed, and will start again: {why}"
+                    "the last attempt to copy has failed: {why}"
                 )));
             }
             None if running < COPIES_MAX => {}
@@ -72,7 +73,8 @@ impl Copies {
     fn run(&self, name: &str) -> Result<(), Error> {
         let (from, to) =
             (self.mounts.lock(&format!("{name}+from"))?, self.mounts.lock(&format!("{name}+to"))?);
-        let stop_both = || to.stop_if_unused().and(from.stop_if_unused()).map_err(Error::from);
+        let stop_both =
+            || to.stop_if_unused().and(from.stop_if_unused()).map(drop).map_err(Error::from);
         // An earlier process may have left them.
         stop_both()?;
         self.fill(name, &from, &to).and(stop_both())
@@ -80,22 +82,33 @@ impl Copies {
 
     /// Does nothing if another node has filled the volume, or is doing so.
     fn fill(&self, name: &str, from: &Locked<'_>, to: &Locked<'_>) -> Result<(), Error> {
-        let Some((before, _)) = self.unfilled(name)? else { return Ok(()) };
+        let Some((before, source)) = self.unfilled(name)? else { return Ok(()) };
+        let directory = before.container.directory;
         let target = to.start_holding(&before, OPTIONS);
         // Only now is it certain that no other node marks the volume as filled.
-        let Some((volume, source)) = self.unfilled(name)? else { return Ok(()) };
+        let Some((volume, _)) = self.unfilled(name)? else { return Ok(()) };
         if target.is_err() && volume.holder.is_some() {
             return Ok(());
         }
         let (target, mut all) = (target?, self.claims.list(None)?.into_iter());
-        let original = all.find(|it| it.container.directory == source.directory);
-        let original = original.context("its source no longer exists: delete the claim")?;
+        let original = match all.find(|it| it.container.directory == source.directory) {
+            Some(it) if self.claims.get_snapshot(&it, &source.snapshot)?.is_some() => it,
+            // An administrator has deleted the snapshot, so the controller has to start again.
+            _ => {
+                drop(target);
+                to.stop_if_unused()?;
+                return self.claims.change(directory, Change::Discard).map(drop);
+            }
+        };
         let snapshot = from.start(&original, &format!("snapshot={},{OPTIONS}", source.snapshot))?;
         purge::empty(&target)?;
-        copy_tree(&snapshot, &target)?;
+        copy_tree(&snapshot, &target).map_err(|error| match error.is(Errno::NAMETOOLONG) {
+    true => Error::Invalid("the source has a path of more than 4,096 bytes: shorten it, and create the claim again".to_owned()),
+    false => error.into(),
+})?;
         sync(&target)?;
         let filled = Change::Filled { generation: before.generation + 1 };
-        self.claims.change(volume.container.directory, filled).map(drop)
+        self.claims.change(directory, filled).map(drop)
     }
 
     fn unfilled(&self, name: &str) -> Result<Option<(Volume, Source)>, Error> {

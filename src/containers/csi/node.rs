@@ -143,12 +143,15 @@ fn attach(driver: &Driver, id: &str, target: &Path, access: &Access) -> Result<(
         return bind_to(&open(driver, id)?, id, target, access);
     }
     let own = driver.claim_mounts.lock(id)?;
+    let volume = driver.claims.find(snapshot.map_or(id, |(volume, _)| volume))?;
+    if let Some((_, name)) = snapshot {
+        // The snapshot may have been deleted since this node mounted it.
+        driver.claims.find_snapshot(&volume, name)?;
+    }
     let root = match (own.running()?, snapshot) {
         (Some(root), _) => root,
-        (None, Some((volume, name))) => {
-            own.start(&driver.claims.find(volume)?, &format!("snapshot={name}"))?
-        }
-        (None, None) => own.start_holding(&driver.claims.find(id)?, "")?,
+        (None, Some((_, name))) => own.start(&volume, &format!("snapshot={name}"))?,
+        (None, None) => own.start_holding(&volume, "")?,
     };
     bind_to(&root, id, target, access)
 }

@@ -21,12 +21,12 @@ pub(super) fn provision(driver: &Driver, request: Provision) -> Result<Progress,
     // Below level 5, this fails before a directory is created.
     match driver.claims.find(&volume.name) {
         Err(Error::NotFound(_)) => {
-            drop(driver.volumes.create_with(&volume.name, &|directory| {
+            driver.volumes.create_with(&volume.name, &|directory| {
                 let absent_mounts =
                     driver.claims.change(directory, Change::Create(Box::new(new.clone())))?;
                 warning.set(snapshots::warning(&absent_mounts));
                 Ok(())
-            })?)
+            })?;
         }
         found => drop(found?),
     }

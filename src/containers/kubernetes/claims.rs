@@ -30,7 +30,7 @@ use crate::host::text::words::{tidy, yes_or_no};
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 /// The StorageClass parameter that makes ReadWriteOnce claims exclusive.
 const SINGLE_NODE: &str = "single-node";
-const NOT_EXCLUSIVE: &str = "in this StorageClass, ReadWriteOnce does not keep a second node out: use okapifs-strict for that";
+const NOT_EXCLUSIVE: &str = "several nodes can write to this claim at once: to prevent that, use the StorageClass okapifs-strict and only the mode ReadWriteOnce";
 
 pub(super) async fn reconcile(client: Client, seen: Arc<Claim>) -> anyhow::Result<()> {
     if !needs_volume(&seen) && !has_grown(&seen) {
@@ -128,10 +128,13 @@ async fn prepare_volume(
     let has_only =
         |modes: &[&str]| spec.access_modes.iter().flatten().all(|it| modes.contains(&it.as_str()));
     let (volume, is_strict) = request_for(&name, spec, class)?;
-    if !is_strict && has_only(&["ReadWriteOnce"]) {
+    let is_single_node = is_strict && has_only(&["ReadWriteOnce", "ReadWriteOncePod"]);
+    if !is_single_node
+        && has_only(&["ReadWriteOnce", "ReadOnlyMany"])
+        && !has_only(&["ReadOnlyMany"])
+    {
         record("Warning", "NotExclusive", NOT_EXCLUSIVE).await;
     }
-    let is_single_node = is_strict && has_only(&["ReadWriteOnce", "ReadWriteOncePod"]);
     if !is_single_node && spec.data_source.is_none() && spec.data_source_ref.is_none() {
         ask_driver::<CreateVolumeResponse>("Controller/CreateVolume", volume).await?;
         return Ok(name);

@@ -66,7 +66,7 @@ impl Reached {
             | CreateEncrypted { changes, .. }
             | SetVolume { changes, .. } => self.add_settings(changes),
             Claims(claims::Request::Change { change, .. }) => {
-                self.requests.extend([variant_name(change)])
+                self.requests.extend([variant_name(change)]);
             }
             SetServer { changes, .. } => self.add_settings(changes),
             Trust(trust::Request::SetClient { policy, .. }) => self.add_settings(policy),

@@ -35,7 +35,12 @@ pub(crate) fn find(
     Ok(Some(Snapshot { time: snapshot.time, size }))
 }
 
-pub(super) fn count(read: &dyn Read, volume: VolumeId) -> Result<usize, StoreError> {
+/// Reads no history of a volume without such snapshots, because controllers keep listing volumes.
+pub(super) fn has_any(read: &dyn Read, volume: VolumeId) -> Result<bool, StoreError> {
+    Ok(!take(read, &keys::claim_snapshots(volume, ""), 1)?.is_empty() && count(read, volume)? > 0)
+}
+
+fn count(read: &dyn Read, volume: VolumeId) -> Result<usize, StoreError> {
     snapshots::standing(read, volume)
         .map(|found| Ok(usize::from(found?.1.name.starts_with(SNAPSHOT_PREFIX))))
         .sum()

@@ -49,7 +49,7 @@ pub(crate) fn list(
             stage: claim.stage,
             generation,
             holder,
-            has_snapshots: claim_snapshots::count(read, id)? > 0,
+            has_snapshots: claim_snapshots::has_any(read, id)?,
         });
     }
     Ok(Ok(volumes))

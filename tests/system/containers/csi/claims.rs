@@ -58,6 +58,8 @@ pub(super) fn an_exclusive_claim_fences_its_old_holders() {
     let before = site.run(2, "ls -lR /mnt/x");
     site.run(3, "ip link set eth0 up");
     three.assert_fenced();
+    assert_eq!(three.unpublish("x", "/mnt/x"), Ok(()));
+    site.eventually(3, NOTHING_IS_LEFT);
     assert_eq!(site.run(2, "ls -lR /mnt/x"), before);
 
     // A recall saves every write that was acknowledged.
@@ -71,6 +73,24 @@ pub(super) fn an_exclusive_claim_fences_its_old_holders() {
     three.publish_when_free("x");
     two.assert_fenced();
     site.run(3, "cmp /mnt/x/from-2 acknowledged-2");
+
+    // A dead mount is replaced for the holder's pods, but not for fenced ones.
+    for host in [2, 3] {
+        site.run(
+            host,
+            "both=$(pgrep -f '^[^ ]*okapifs mount.*claims/x'); kill -STOP $both; kill -9 $both",
+        );
+        site.eventually(host, "ls /mnt/x 2>&1 | grep 'not connected'");
+    }
+    three.publish_when_free("x");
+    site.run(3, "touch /mnt/x/repaired");
+    assert_eq!(three.unpublish("x", "/mnt/x"), Ok(()));
+    site.eventually(3, NOTHING_IS_LEFT);
+    assert_eq!(
+        [two.publish("x", "/mnt/x", |_| ()), two.unpublish("x", "/mnt/x")],
+        [Err(Unavailable), Ok(())]
+    );
+    two.publish_when_free("x");
 
     assert_eq!(
         two.call::<SnapshotStatus>("Claims/CreateSnapshot", "x@k8s-1".to_owned())
@@ -119,9 +139,16 @@ pub(super) fn snapshots_are_shown_and_copied_exactly() {
         assert_eq!(three.unpublish(name, &format!("/mnt/{name}")), Ok(()));
     }
 
+    // A clone starts again if an administrator deletes its snapshot. The file blocks the copy.
+    site.run(2, "cd /mnt/source; rm -r *; touch /run/okapifs-csi/claims/again+to");
+    assert!(two.provision("again", Some("source")).is_ok());
+    site.run(1, "cd /mnt/okapi/k/source; okapifs snapshot delete $(ls .snapshot | grep clone) .");
+    three.copy("again", "source");
+    site.run(2, "rm /run/okapifs-csi/claims/again+to");
+
     site.run(
         2,
-        "cd /mnt/source; rm -r *; for mode in wal delete; do
+        "cd /mnt/source; for mode in wal delete; do
         sqlite3 $mode \"pragma journal_mode=$mode; create table t(k primary key, v)\"
         yes 'replace into t select random() % 999, randomblob(900) from generate_series(1, 9);' |
             sqlite3 -bail $mode &
@@ -139,10 +166,13 @@ pub(super) fn snapshots_are_shown_and_copied_exactly() {
     }
     assert_eq!(site.run(2, "cat /run/sqlite.log; kill $(pgrep -x sqlite3)"), "wal\ndelete");
 
-    assert_eq!(three.unpublish(handle, "/mnt/old"), Ok(()));
     assert_eq!(two.delete("source"), Err(FailedPrecondition));
     assert_eq!(
-        [delete_snapshot(handle), two.delete("source"), delete_snapshot(handle)],
+        [delete_snapshot(handle), three.publish(handle, "/mnt/late", |_| ())],
+        [Ok(()), Err(FailedPrecondition)]
+    );
+    assert_eq!(
+        [three.unpublish(handle, "/mnt/old"), two.delete("source"), delete_snapshot(handle)],
         [Ok(()); 3]
     );
     for host in [2, 3] {
@@ -185,8 +215,9 @@ impl Driver {
     }
 
     fn copy(&self, name: &str, source: &str) {
-        wait_until("the copy has ended", PATIENCE, || {
-            self.provision(name, Some(source)).expect("it does not fail").map_or(Ok(()), Err)
+        wait_until("the copy has ended", PATIENCE, || match self.provision(name, Some(source)) {
+            Ok(None) => Ok(()),
+            other => Err(format!("{other:?}")),
         });
         self.bind(name);
     }
@@ -206,7 +237,6 @@ impl Driver {
         self.0.eventually(host, &format!("test -s acknowledged-{host}"));
     }
 
-    /// Also unpublishes the claim.
     fn assert_fenced(&self) {
         let Self(site, host) = self;
         site.eventually(
@@ -218,7 +248,6 @@ impl Driver {
             ["/mnt/x", "/mnt/new"].map(|path| self.publish("x", path, |_| ())),
             [Err(Unavailable); 2]
         );
-        assert_eq!(self.unpublish("x", "/mnt/x"), Ok(()));
-        site.eventually(*host, NOTHING_IS_LEFT);
+        site.run(*host, "! grep 'is not known' /run/okapifs/*.log");
     }
 }

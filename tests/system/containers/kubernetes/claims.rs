@@ -17,6 +17,10 @@ pub(super) fn a_strict_claim_has_one_node_at_a_time() {
     let site = &k8s.0;
     k8s.apply(&with_mode(claim("loose", "okapifs"), "ReadWriteOnce"));
     k8s.wait_for_event("NotExclusive.*okapifs-strict");
+    let mut mixed = claim("mixed", STRICT);
+    mixed["spec"]["accessModes"] = json!(["ReadWriteOnce", "ReadOnlyMany"]);
+    k8s.apply(&mixed);
+    k8s.wait_for_event("NotExclusive.*/mixed");
     k8s.start(&pod("loose2", 2, "loose", IDLE));
     k8s.start(&pod("loose3", 3, "loose", IDLE));
 
@@ -105,6 +109,7 @@ pub(super) fn snapshots_and_clones_stay_in_their_namespace() {
         k8s.wait_for_event(words);
     }
     k8s.kubectl("delete volumesnapshot again");
+    site.run(1, "! kubectl get events | grep 'directory'");
     let mut twin = clone_of("twin", "secret");
     twin["spec"]["storageClassName"] = json!("secret");
     k8s.apply(&twin);
