@@ -260,7 +260,8 @@ fn start_log(arguments: &Arguments) {
         1 => "debug",
         _ => "trace",
     };
-    let filter = env_logger::Env::new().filter_or("OKAPIFS_LOG", level);
+    // The feature `kubernetes` makes openraft log too, with a line for each heartbeat.
+    let filter = env_logger::Env::new().filter_or("OKAPIFS_LOG", format!("{level},openraft=off"));
     env_logger::Builder::from_env(filter).format_target(false).init();
 }
 

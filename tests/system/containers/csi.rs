@@ -51,6 +51,7 @@ fn csi_calls_follow_the_specification() {
     publication(&driver);
     overlaps_during_an_outage(&driver);
     deletion(&driver);
+    assert!(!driver.0.run(1, "cat /var/lib/okapifs/logs/monitor-1.log").contains("openraft"));
 }
 
 fn site_with_secret() -> Arc<Site> {
