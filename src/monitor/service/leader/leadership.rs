@@ -35,6 +35,7 @@ use crate::monitor::service::consensus::Consensus;
 use crate::monitor::service::member::Member;
 use crate::monitor::service::origin::OriginId;
 use crate::monitor::store::{Store, StoreError};
+use crate::types::timing::SUSPECT_TIMEOUT;
 use crate::types::{Ino, MonitorId, SessionId};
 use crate::wire::activity::Usage;
 use crate::wire::metadata::Refusal;
@@ -74,6 +75,8 @@ pub(crate) struct Leadership {
     pub(crate) new_file_quota: tokio::sync::RwLock<()>,
     /// The calls of `okapifs who` that wait for mounts, by the ID of their inquiry.
     pub(crate) inquiries: Mutex<HashMap<u64, mpsc::Sender<(SessionId, Usage)>>>,
+    /// The level when a server last disconnected, and when that level's rise was noticed.
+    last_level: Mutex<(u32, Option<Duration>)>,
     consensus: Arc<Consensus>,
     over: watch::Sender<bool>,
 }
@@ -91,6 +94,7 @@ impl Leadership {
         let state = Mutex::new(State::recover(&*store, term, clock.monotonic())?);
         let is_read_only = query::recovery(&*store)?.is_some_and(|recovery| !recovery.is_open);
         Ok(Self {
+            last_level: Mutex::new((query::level(&*store)?, None)),
             term,
             member,
             store,
@@ -223,10 +227,21 @@ impl Leadership {
         callers.retain(|_, attached| attached.id() != origin);
         if let Some((server, epoch)) = state.registered.remove(&origin) {
             let is_back = state.registered.values().any(|other| *other == (server, epoch));
-            if !is_back {
+            if !is_back && !self.has_level_just_risen() {
                 state.servers.disconnected(server, epoch);
             }
         }
+    }
+
+    /// The monitors close all connections when the level rises, which says nothing about a server.
+    fn has_level_just_risen(&self) -> bool {
+        let (now, mut last) = (self.clock.monotonic(), self.last_level.lock());
+        match query::level(&*self.store) {
+            Ok(level) if level != last.0 => *last = (level, Some(now)),
+            Ok(_) => {}
+            Err(error) => log::error!("{error}: the cluster's level cannot be read"),
+        }
+        last.1.is_some_and(|risen| now < risen + SUSPECT_TIMEOUT)
     }
 
     pub(crate) fn end(&self) {

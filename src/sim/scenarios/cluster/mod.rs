@@ -21,6 +21,7 @@ mod restarts;
 mod scans;
 mod silent_mounts;
 mod surveys;
+mod upgrades;
 mod workload;
 
 use std::process::ExitCode;
