@@ -119,7 +119,13 @@ fn attempt_change(
     };
     let claim = get(txn, &keys::claim(id))?.unwrap_or_default();
     match (change, &claim.stage) {
-        (Change::Filled { generation }, Stage::Unfilled(_)) => {
+        (Change::Filled { generation }, Stage::Unfilled(source)) => {
+            // A directory of a deleted snapshot may have looked empty.
+            if claim_snapshots::find(txn, VolumeId::of(source.directory), &source.snapshot)?
+                .is_none()
+            {
+                return refuse("its snapshot was deleted meanwhile: wait for the next attempt");
+            }
             if holds::state(txn, id)?.0 != *generation {
                 return refuse("another node has taken over the copy: wait for it");
             }

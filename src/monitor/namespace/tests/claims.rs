@@ -175,6 +175,8 @@ fn a_refused_or_discarded_copy_leaves_nothing_and_pins_nothing() {
     world.done(copy(other, right, source, Some("k8s-1")));
     let delete = change(source, Change::DeleteSnapshot("k8s-1".into()));
     assert_refused(&mut world, delete.clone(), "still being copied");
+    world.delete_snapshot(source, "k8s-1");
+    assert_refused(&mut world, change(other, Change::Filled { generation: 0 }), "was deleted");
     for action in [change(one, Change::Discard), change(other, Change::Discard), delete] {
         world.done(action);
     }
