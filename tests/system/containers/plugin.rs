@@ -183,6 +183,7 @@ fn the_plugin_applies_options_and_explains_mistakes() {
     );
     assert_eq!(site.run(1, "cat /mnt/okapi/containers/safe/file"), "confidential");
     site.run(1, "! grep -rq confidential /var/lib/okapifs/server-*");
+    site.fails(3, "docker volume rm safe", "also used by host2");
     site.fails(2, "docker volume rm safe", "is protected");
 
     site.fails(1, "okapifs client set host2 --volumes /missing", "mkdir");
