@@ -280,6 +280,19 @@ fn crates_are_named_only_at_home() {
     none(problems);
 }
 
+/// The arguments of a log message are not evaluated while its level is off.
+#[test]
+fn log_messages_await_nothing() {
+    let mut problems = Vec::new();
+    for Source { path, text } in sources() {
+        let found = (1..).zip(text.lines()).filter(|(_, it)| {
+            it.split_once("log::").is_some_and(|(_, rest)| rest.contains(".await"))
+        });
+        problems.extend(found.map(|(number, _)| format!("src/{path}:{number}: await it first")));
+    }
+    none(problems);
+}
+
 /// A task or thread that starts elsewhere would outlive its simulated process, and see real disks.
 #[test]
 fn simulated_code_starts_tasks_and_threads_through_env() {

@@ -157,7 +157,8 @@ impl<'a> Claim<'a> {
                 let used = mounted.call(async move |fs| {
                     (write(&fs, generation as u32, &synced).await, fs.shutdown().await)
                 });
-                log::info!("holder {generation} has ended: {:?}", used.await);
+                let outcome = used.await;
+                log::info!("holder {generation} has ended: {outcome:?}");
             }
             process.kill();
             turns = (turns + 1).min(15);

@@ -193,7 +193,10 @@ impl Fault {
         match (self.kind, duty) {
             (Kind::Drain, ServerDuty::Serve) => eventually(Checker::Liveness, assign).await,
             // The cluster refuses a drain that it cannot afford.
-            (Kind::Drain, _) => log::info!("the drain: {:?}", assign().await),
+            (Kind::Drain, _) => {
+                let outcome = assign().await;
+                log::info!("the drain: {outcome:?}");
+            }
             _ => {}
         }
     }
@@ -257,7 +260,10 @@ fn spoil_cache(disk: &SimDisk) {
     match random.below(2) {
         0 => disk.flip(HEADS, random.below(length) as usize, random.below(8) as u32),
         // The disk of a server that is already dead refuses this.
-        _ => log::info!("removing the cache: {:?}", disk.remove(HEADS)),
+        _ => {
+            let outcome = disk.remove(HEADS);
+            log::info!("removing the cache: {outcome:?}");
+        }
     }
 }
 
