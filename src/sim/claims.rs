@@ -34,7 +34,8 @@ pub(super) const WRITE: OpenMode =
     OpenMode { read: false, write: true, append: false, sync: false, no_atime: false };
 /// How long the holders may take to end once all faults are healed.
 const END_TIMEOUT: Duration = Duration::from_secs(180);
-/// The number of calls that a holder makes at most, so that a long fault does not fill the disks.
+/// These limit a node's mounts and each mount's calls, so that a long fault is cheap to simulate.
+const TURNS_MAX: u32 = 6;
 const CALLS_MAX: u64 = 60;
 
 /// The size and the time of each of a holder's files.
@@ -146,12 +147,15 @@ impl<'a> Claim<'a> {
     async fn run_node(&self, host: &Host) {
         let (random, mut turns) = (&world::get().disks, 0);
         while !self.is_over.get() {
-            sleep(Duration::from_millis(500 + random.below(2000) + 200 * turns * turns)).await;
+            sleep(Duration::from_millis(500 + random.below(2000))).await;
+            if turns == TURNS_MAX {
+                continue;
+            }
             let Ok(volume) = self.volume().await else { continue };
             if !host.is_running() || volume.holder.is_some() && random.below(8) > 0 {
                 continue;
             }
-            let (process, generation) = (Process::new(&host.machine), volume.generation + 1);
+            let (process, generation) = (Process::uncounted(&host.machine), volume.generation + 1);
             if let Some(mounted) = self.mount(host, &process, generation).await {
                 let synced = Arc::clone(&self.synced);
                 let used = mounted.call(async move |fs| {
@@ -161,7 +165,7 @@ impl<'a> Claim<'a> {
                 log::info!("holder {generation} has ended: {outcome:?}");
             }
             process.kill();
-            turns = (turns + 1).min(15);
+            turns += 1;
         }
     }
 

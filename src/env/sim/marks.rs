@@ -117,11 +117,11 @@ fn listed(name: &str) -> &'static str {
 }
 
 impl Marks {
-    pub(super) fn reach(&self, name: &str, machine: &str) {
+    pub(super) fn reach(&self, name: &str, machine: &str, count: u64) {
         let mut marks = self.0.lock();
         let mark = marks.entry(listed(name)).or_default();
         mark.last = Some(machine.to_owned());
-        *mark.counts.entry(machine.to_owned()).or_default() += 1;
+        *mark.counts.entry(machine.to_owned()).or_default() += count;
         // A fault may have stopped waiting.
         mark.waiting.drain(..).for_each(|waiter| drop(waiter.send(machine.to_owned())));
     }

@@ -47,7 +47,8 @@ pub(crate) fn current() -> Option<Arc<Process>> {
 /// Records that the current process has reached a mark. Does nothing outside the simulator.
 pub(crate) fn reach(mark: &str) {
     if let Some(process) = current() {
-        world::get().marks.reach(mark, &process.machine.name);
+        let count = u64::from(!process.state.lock().is_uncounted);
+        world::get().marks.reach(mark, &process.machine.name, count);
     }
 }
 
@@ -129,6 +130,7 @@ pub(crate) struct Process {
 struct State {
     pauses: u32,
     is_dead: bool,
+    is_uncounted: bool,
     /// How many more kill points the process survives.
     kill_points_left: Option<u64>,
     /// The child process, which is paused and killed together with this one.
@@ -145,6 +147,14 @@ impl Process {
             state: Mutex::default(),
             died: tokio::sync::Notify::new(),
         })
+    }
+
+    /// Makes a process whose marks are not counted, because checkers take a machine's counts for
+    /// the counts of its main mount.
+    pub(crate) fn uncounted(machine: &Arc<Machine>) -> Arc<Self> {
+        let process = Self::new(machine);
+        process.state.lock().is_uncounted = true;
+        process
     }
 
     /// Starts a task. If the process is killed, the task is dropped and the handle never resolves.
