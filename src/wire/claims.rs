@@ -107,6 +107,8 @@ pub struct Volume {
     pub stage: Stage,
     /// The generation of the latest hold, or 0.
     pub generation: u64,
+    /// The node of the latest hold, even if that has ended.
+    pub last_node: Option<String>,
     /// `None` while the hold is free.
     pub holder: Option<Holder>,
     /// Whether it has snapshots that the driver has created.

@@ -228,7 +228,10 @@ mod tests {
 
     use super::*;
     use crate::wire::frame::{Kind, Prefix};
-    use crate::wire::{admin, agent, hello, metadata, mirrors, peers, shards, trust};
+    use crate::wire::{
+        activity, admin, agent, claims, containers, hello, metadata, mirrors, peers, recovery,
+        shards, trust,
+    };
 
     #[test]
     fn formats_of_messages_are_those_of_their_level() {
@@ -251,6 +254,14 @@ mod tests {
             trust::Request,
             trust::Response,
             mirrors::Request,
+            activity::Request,
+            activity::Response,
+            claims::Request,
+            claims::Response,
+            containers::Request,
+            containers::State,
+            recovery::Request,
+            recovery::Response,
         ];
         let mut found = Vec::from(types);
         found.push(("a frame", Format::Bytes(frame.to_bytes().into())));

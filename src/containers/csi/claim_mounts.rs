@@ -116,11 +116,9 @@ impl Locked<'_> {
     /// Takes the next generation of a volume's hold, and mounts the volume.
     pub(super) fn start_holding(&self, volume: &Volume, options: &str) -> Result<Dir, Error> {
         let (directory, generation) = (volume.container.directory, volume.generation);
-        let (node, record) = (self.all.node_name.clone(), self.mount.dir.join("generation"));
+        let node = self.all.node_name.clone();
         // The pods of a dead mount stay fenced if another node has had the claim since.
-        if fs::read_to_string(&record).is_ok_and(|held| held != generation.to_string())
-            && !self.stop_if_unused()?
-        {
+        if volume.last_node.as_ref() != Some(&node) && !self.stop_if_unused()? {
             return Err(self.lost());
         }
         match &volume.holder {
@@ -136,10 +134,7 @@ impl Locked<'_> {
             _ => {}
         }
         let hold = Hold { directory, generation: generation + 1, nonce: SystemRandom.u64(), node };
-        let root = self.start(volume, &format!("hold={hold},{options}"))?;
-        fs::write(&record, hold.generation.to_string())
-            .with_context(|| format!("{} cannot be written", record.display()))?;
-        Ok(root)
+        self.start(volume, &format!("hold={hold},{options}"))
     }
 
     pub(super) fn start(&self, volume: &Volume, options: &str) -> Result<Dir, Error> {

@@ -24,6 +24,8 @@ const COPIES_MAX: usize = 4;
 const RETRY_DELAY: Duration = Duration::from_secs(45);
 /// A file in the source may be called `.snapshot`.
 const OPTIONS: &str = "snapdir=off";
+const PATH_TOO_LONG: &str =
+    "the source has a path of more than 4,096 bytes: shorten it, and create the claim again";
 
 pub(super) struct Copies {
     claims: Claims,
@@ -103,9 +105,9 @@ impl Copies {
         let snapshot = from.start(&original, &format!("snapshot={},{OPTIONS}", source.snapshot))?;
         purge::empty(&target)?;
         copy_tree(&snapshot, &target).map_err(|error| match error.is(Errno::NAMETOOLONG) {
-    true => Error::Invalid("the source has a path of more than 4,096 bytes: shorten it, and create the claim again".to_owned()),
-    false => error.into(),
-})?;
+            true => Error::Invalid(PATH_TOO_LONG.to_owned()),
+            false => error.into(),
+        })?;
         sync(&target)?;
         let filled = Change::Filled { generation: before.generation + 1 };
         self.claims.change(directory, filled).map(drop)

@@ -48,6 +48,7 @@ pub(crate) fn list(
             is_single_node: claim.is_single_node,
             stage: claim.stage,
             generation,
+            last_node: holds::latest(read, id)?.map(|latest| latest.hold.node),
             holder,
             has_snapshots: claim_snapshots::has_any(read, id)?,
         });
