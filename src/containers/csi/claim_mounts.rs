@@ -165,8 +165,10 @@ impl Locked<'_> {
         }
         bind::remove(&at).with_context(|| format!("{} cannot be removed", at.display()))?;
         fs::remove_dir_all(&mount.dir)?;
-        // Only the log says which files the parked data belongs to.
-        if fs::read_to_string(&log).is_ok_and(|text| !text.contains("ERROR")) {
+        // Only the log says which files the parked data belongs to. A reply that races with the
+        // unmount fails harmlessly.
+        let matters = |line: &str| line.contains("ERROR") && !line.contains("send FUSE reply");
+        if fs::read_to_string(&log).is_ok_and(|text| !text.lines().any(matters)) {
             remove_if_exists(&log)?;
         }
         Ok(true)
