@@ -238,7 +238,9 @@ impl Filesystem for Adapter {
         self.change(Kind::Change, by, reply, changed, move |my, reply| async move {
             let linked = my.fs.link(ino, dir, &name).await;
             let linked = my.unless_removed(&[dir], linked).await;
-            answer!(reply, linked, |attr| my.send_entry(reply, &my.named((dir, &name), &attr)));
+            answer!(reply, linked, |attr| {
+                my.send_entry(reply, &my.new_entry(Some((dir, &name)), &attr));
+            });
         });
     }
 

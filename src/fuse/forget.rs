@@ -2,10 +2,11 @@
 //!
 //! There are three caches, and each can be delayed in a different way:
 //!
-//! * **Attributes.** Invalidating them takes no lock that a request could hold. But the program's
-//!   thread may not yet have applied a reply that was just sent. If the inode is new to the kernel
-//!   or was changed by `setattr`, the kernel would then cache the attributes after all. So
-//!   attributes that were sent very recently are invalidated a second time, a moment later.
+//! * **Attributes.** Invalidating them takes no lock that a request could hold. But a reply is
+//!   applied by the program's thread, which may be waiting for a CPU, and its timeout starts only
+//!   then. If the inode is new to the kernel, there is nothing to invalidate yet, so the recall
+//!   waits up to [`INSTANTIATION_TIMEOUT`] for it. Older kernels also apply a late reply to
+//!   `setattr`, so attributes that were sent very recently are invalidated again a moment later.
 //! * **Pages** of files that are open on this mount. The kernel waits for each page's lock, which a
 //!   reader holds until its read is answered. Reads in flight do not wait for the client that wants
 //!   the lease. But a read takes a long time if no server delivers the stripe, and a cached write
@@ -42,7 +43,9 @@ use crate::client::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
 use crate::env::task;
 use crate::types::{Attr, Ino};
 
-/// The time within which a program's thread applies a reply.
+/// How long a recall waits for the kernel to create an inode from a reply.
+const INSTANTIATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time within which a program's thread usually applies a reply.
 const TAKEN_UP: Duration = Duration::from_millis(5);
 /// Attributes whose remaining cache time exceeds this were sent a moment ago.
 const JUST_TOLD: Duration = Duration::from_secs(1).saturating_sub(TAKEN_UP);
@@ -74,16 +77,17 @@ impl Kernel for Caches {
         let begun = Instant::now();
         let stale = Arc::new(stale);
         let names_for = stale.iter().map(|stale| stale.names_for).max().unwrap_or_default();
-        let attrs = self.begin(&mine, &stale, stale.iter().any(has_attr), forget_attrs);
+        let any_attrs = stale.iter().any(|stale| has_attr(&mine, stale));
+        let attrs = self.begin(&mine, &stale, any_attrs, forget_attrs);
         let names = self.begin(&mine, &stale, !names_for.is_zero(), move |mine, stale| {
             forget_names(mine, stale, begun);
         });
         let any_pages = stale.iter().any(|stale| !stale.pages.is_empty());
         let pages = self.begin(&mine, &stale, any_pages, forget_pages);
         async move {
-            attrs.await;
             // Invalidations that miss these timeouts need not be waited for.
             timeout(PAGE_INVALIDATION_TIMEOUT, pages).await.ok();
+            attrs.await;
             timeout(names_for.saturating_sub(begun.elapsed()), names).await.ok();
         }
         .boxed()
@@ -260,21 +264,37 @@ impl Caches {
     }
 }
 
-fn has_attr(stale: &Stale) -> bool {
-    !stale.attr_for.is_zero()
+/// Attributes can outlast their expected expiry. Dropping pages invalidates them too.
+fn has_attr(mine: &Shared, stale: &Stale) -> bool {
+    let is_known = || stale.ino == mine.fs.root() || mine.known.knows(mine.nodes.node(stale.ino));
+    !stale.attr_for.is_zero() || stale.pages.is_empty() && is_known()
 }
 
 fn forget_attrs(mine: &Shared, stale: &[Stale]) {
-    let told: Vec<&Stale> = stale.iter().filter(|stale| has_attr(stale)).collect();
-    // A negative offset invalidates no pages.
-    let forget = |stale: &&Stale| {
-        check(mine.notifier.inval_inode(mine.nodes.node(stale.ino), -1, 0), stale.ino);
+    drop(mine.listing.write());
+    // Returns true if the kernel lacks an inode that it has been sent.
+    let misses = |ino: Ino| {
+        let node = mine.nodes.node(ino);
+        let found = mine.notifier.inval_attributes(node);
+        let is_missing = matches!(found, Ok(false));
+        check(found.map(drop), ino);
+        is_missing && mine.known.surely_knows(node)
     };
-    told.iter().for_each(forget);
-    let lately: Vec<&Stale> = told.into_iter().filter(|stale| stale.attr_for > JUST_TOLD).collect();
-    if !lately.is_empty() {
+    let is_mounted = || matches!(mine.notifier.inval_attributes(INodeNo::ROOT), Ok(true));
+    let mut unsure = Vec::from_iter(stale.iter().filter(|stale| has_attr(mine, stale)));
+    unsure.retain(|it| misses(it.ino) || it.attr_for > JUST_TOLD);
+    let begun = Instant::now();
+    while !unsure.is_empty() {
         thread::sleep(TAKEN_UP);
-        lately.iter().for_each(forget);
+        unsure.retain(|stale| misses(stale.ino) && is_mounted());
+        if let Some(Stale { ino, .. }) = unsure.first()
+            && begun.elapsed() >= INSTANTIATION_TIMEOUT
+        {
+            log::warn!(
+                "inode {ino} may show old attributes for a second, because a program is stalled in the kernel: check this machine's load"
+            );
+            return;
+        }
     }
 }
 

@@ -22,7 +22,10 @@ pub(super) fn find(on: &Adapter, by: &Request, node: INodeNo, wanted: Wanted, re
     let ino = on.ino(node);
     on.begin(Kind::Lookup.on(ino), by, reply, move |my, reply| async move {
         let found = attributes(&my.fs, ino, wanted).await;
-        answer!(reply, found, |attr| my.send_entry(reply, &my.unnamed(&attr)));
+        answer!(reply, found, |attr| {
+            my.looked_up(None, &attr);
+            my.send_entry(reply, &my.entry(None, &attr));
+        });
     });
 }
 

@@ -78,6 +78,8 @@ struct Hint {
     used: u64,
     /// The permissions of a steady file.
     steady: Option<Permissions>,
+    /// False if the lookup count began in an earlier process, and so may be too high.
+    is_count_exact: bool,
 }
 
 /// The attributes by which the kernel allows a call: mode, owner, group and link count.
@@ -176,6 +178,7 @@ impl InodeTable {
             hint.steady.take_if(|steady| *steady != permissions);
         } else {
             hint.steady = is_file.then_some(permissions);
+            hint.is_count_exact = true;
             hints.additions_due = hints.additions_due.saturating_sub(1);
             if hints.additions_due == 0 && inodes.len() >= self.limit {
                 self.crowded.notify_one();
@@ -321,6 +324,11 @@ impl InodeTable {
     /// Returns true if the kernel knows the inode.
     pub(super) fn knows(&self, node: INodeNo) -> bool {
         self.inodes.lock().contains_key(&node)
+    }
+
+    /// Like [`Self::knows`], but false if a dead process may have missed the kernel's FORGET.
+    pub(super) fn surely_knows(&self, node: INodeNo) -> bool {
+        self.hints.lock().inodes.get(&node).is_some_and(|hint| hint.is_count_exact)
     }
 
     /// Returns true if the kernel knows the inode and it is a regular file.

@@ -47,8 +47,10 @@ pub(super) fn read_plus(
                     return true;
                 }
                 let name = OsStr::from_bytes(row.name);
+                // The lookup can be counted only once the entry is known to fit into the reply.
+                let (named, _listing) = (Some((row.dir, row.name)), my.listing.read());
                 let entry = match row.attr {
-                    Some(attr) => my.named((row.dir, row.name), attr),
+                    Some(attr) => my.entry(named, attr),
                     // The kernel ignores the attributes of "." and "..". Any other entry without
                     // attributes was removed after its name was read, but an empty reply would
                     // signal the end of the directory.
@@ -58,15 +60,15 @@ pub(super) fn read_plus(
                     }
                     None => return false,
                 };
-                let Entry { attr, name_for, attr_for, .. } = &entry;
+                let Entry { attr, name_for, attr_for } = &entry;
                 let is_full = reply.is_full(|reply| {
                     let (next, generation) = (row.next, my.nodes.generation(attr.ino));
                     reply.add_with_ttls(attr.ino, next, name, attr_for, name_for, attr, generation)
                 });
                 if !is_full {
                     (is_first, position) = (false, row.next);
-                    if row.attr.is_some() {
-                        my.looked_up(&entry);
+                    if let Some(listed) = row.attr {
+                        my.looked_up(named, listed);
                         told.push(attr.ino);
                     }
                 }

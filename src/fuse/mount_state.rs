@@ -14,7 +14,7 @@ use bytes::Bytes;
 use fuser::{
     FileAttr, FileHandle, FopenFlags, INodeNo, ReplyAttr, ReplyCreate, ReplyEntry, ReplyWrite,
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle as Runtime;
 
 use super::answer::at_once;
@@ -60,6 +60,9 @@ pub(super) struct Shared {
     pub known: InodeTable,
     /// Held while the client forgets an inode, so that it cannot drop the pin of a new lookup.
     releasing: Mutex<()>,
+    /// A listing holds this from building an entry until it has counted the lookup. A recall waits
+    /// for that, because it needs the count: see [`Self::entry`].
+    pub listing: RwLock<()>,
     /// The system calls that the kernel will not run again.
     pub retries: Arc<Retries>,
     /// Names that are being removed.
@@ -85,25 +88,15 @@ pub(super) struct Entry {
     pub attr: FileAttr,
     pub name_for: Duration,
     pub attr_for: Duration,
-    name: NameKey,
-    wal_file: Option<WalFile>,
-    /// The attributes of anything but a regular file. They are kept in case another mount removes
-    /// the inode while the kernel uses it.
-    kept: Option<Attr>,
 }
+
+/// The directory and name of an entry, unless the inode is wanted by its number or has no name.
+type EntryName<'a> = Option<(Ino, &'a [u8])>;
 
 impl Entry {
     /// Returns an entry without attributes, which the kernel may cache for `name_for`.
     pub(super) fn bare(node: INodeNo, kind: FileKind, name_for: Duration) -> Self {
-        let attr = translate::bare(node, kind);
-        Self {
-            attr,
-            name_for,
-            attr_for: NOT_BELIEVED,
-            name: NameKey::default(),
-            wal_file: None,
-            kept: None,
-        }
+        Self { attr: translate::bare(node, kind), name_for, attr_for: NOT_BELIEVED }
     }
 }
 
@@ -151,6 +144,7 @@ impl Shared {
             open_files: Mutex::new(OpenFiles::new(journal)),
             directories: Directories::new(numbers, journal),
             releasing: Mutex::default(),
+            listing: RwLock::default(),
             retries: Arc::default(),
             removals: Removals::new(journal),
             lost_renames: LostRenames::new(journal),
@@ -163,37 +157,33 @@ impl Shared {
         }
     }
 
-    /// Builds the entry for an inode that has `name` in `dir`.
-    pub(super) fn named(&self, (dir, name): (Ino, &[u8]), attr: &Attr) -> Entry {
-        let name_for = self.fs.tell_name(dir, name, Some(attr.ino));
-        Entry {
-            name_for,
-            name: NameKey::of(dir, name),
-            wal_file: WalFile::of(name),
-            ..self.unnamed(attr)
-        }
-    }
-
-    /// Builds the entry for an inode that the kernel has asked for by its number.
-    pub(super) fn unnamed(&self, attr: &Attr) -> Entry {
-        Entry {
-            attr: self.nodes.attr(attr),
-            name_for: NOT_BELIEVED,
-            attr_for: self.fs.tell_attr(attr),
-            name: NameKey::default(),
-            wal_file: None,
-            kept: (attr.kind != FileKind::Regular && !attr.ino.is_past()).then(|| attr.clone()),
-        }
+    /// Builds an entry. Call [`Self::looked_up`] first, so that a recall knows that the inode is on
+    /// its way to the kernel.
+    pub(super) fn entry(&self, name: EntryName<'_>, attr: &Attr) -> Entry {
+        let name_for =
+            name.map_or(NOT_BELIEVED, |(dir, name)| self.fs.tell_name(dir, name, Some(attr.ino)));
+        Entry { attr: self.nodes.attr(attr), name_for, attr_for: self.fs.tell_attr(attr) }
     }
 
     /// Counts a lookup of an entry that is about to be sent.
-    pub(super) fn looked_up(&self, entry: &Entry) {
-        self.known.looked_up(&entry.attr, entry.name);
+    pub(super) fn looked_up(&self, name: EntryName<'_>, attr: &Attr) {
+        let key = name.map(|(dir, name)| NameKey::of(dir, name));
+        self.known.looked_up(&self.nodes.attr(attr), key.unwrap_or_default());
         drop(self.releasing.lock());
-        self.fs.locks.wal.mark(self.nodes.ino(entry.attr.ino), entry.wal_file);
-        if let Some(attr) = &entry.kept {
+        self.fs.locks.wal.mark(attr.ino, name.and_then(|(_, name)| WalFile::of(name)));
+        // Another mount may remove the inode while the kernel uses it.
+        if attr.kind != FileKind::Regular && !attr.ino.is_past() {
             self.fs.may_lose(attr.clone());
         }
+    }
+
+    /// Counts and builds the entry for a request that creates a name. The kernel applies such a
+    /// reply even after a later invalidation, so it may not cache it for an inode that it has.
+    pub(super) fn new_entry(&self, name: EntryName<'_>, attr: &Attr) -> Entry {
+        let is_known = self.known.knows(self.nodes.node(attr.ino));
+        self.looked_up(name, attr);
+        let entry = self.entry(name, attr);
+        if is_known { Entry { attr_for: NOT_BELIEVED, ..entry } } else { entry }
     }
 
     /// Turns ESTALE into ENOENT if one of these inodes has been removed, as a local filesystem
@@ -221,17 +211,9 @@ impl Shared {
         }
     }
 
-    /// Replies with an entry that was looked up or created.
+    /// Replies with an entry whose lookup has been counted, or with a negative one.
     pub(super) fn send_entry(&self, reply: Reply<ReplyEntry>, entry: &Entry) {
-        if entry.attr.ino != NOTHING {
-            self.looked_up(entry);
-        }
-        self.send_counted(reply, entry);
-    }
-
-    /// Like [`Self::send_entry`], after a call of [`Self::looked_up`].
-    pub(super) fn send_counted(&self, reply: Reply<ReplyEntry>, entry: &Entry) {
-        let Entry { attr, name_for, attr_for, .. } = entry;
+        let Entry { attr, name_for, attr_for } = entry;
         let delivery = reply.send(|reply| {
             reply.entry_with_ttls(attr_for, name_for, attr, self.nodes.generation(attr.ino));
         });
@@ -315,7 +297,7 @@ impl Shared {
     /// Replies to a request that has created and opened a file, with or without a name.
     pub(super) async fn created(
         &self,
-        name: Option<(Ino, &[u8])>,
+        name: EntryName<'_>,
         attr: &Attr,
         (handle, mode): (Handle, OpenMode),
         reply: Reply<ReplyCreate>,
@@ -330,18 +312,13 @@ impl Shared {
     /// Replies to a create request with a file that is already open.
     pub(super) async fn send_created(
         &self,
-        name: Option<(Ino, &[u8])>,
+        name: EntryName<'_>,
         attr: &Attr,
         (handle, mode): (Handle, OpenMode),
         reply: Reply<ReplyCreate>,
     ) {
         let opened = self.opened(attr.ino, handle, mode, reply.thread());
-        let name_for =
-            name.map_or(NOT_BELIEVED, |(dir, name)| self.fs.tell_name(dir, name, Some(attr.ino)));
-        let (told, attr_for) = (self.nodes.attr(attr), self.fs.tell_attr(attr));
-        let key = name.map(|(dir, name)| NameKey::of(dir, name));
-        self.known.looked_up(&told, key.unwrap_or_default());
-        self.fs.locks.wal.mark(attr.ino, name.and_then(|(_, name)| WalFile::of(name)));
+        let Entry { attr: told, name_for, attr_for } = self.new_entry(name, attr);
         let ((handle, pages), generation) = (opened, self.nodes.generation(told.ino));
         let delivery = reply.send(|reply| {
             reply.created_with_ttls(&attr_for, &name_for, &told, generation, handle, pages);

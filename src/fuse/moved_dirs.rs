@@ -58,8 +58,7 @@ impl Shared {
         let moved = Moved { node, parent, name: name.to_vec(), found_at: Instant::now() };
         self.moved_dirs.insert(thread, moved);
         let (notifier, parent) = (Arc::clone(&self.notifier), self.nodes.node(parent));
-        // A negative offset invalidates no pages.
-        let told = task::blocking(move || notifier.inval_inode(parent, -1, 0)).await;
+        let told = task::blocking(move || notifier.inval_attributes(parent)).await;
         if let Err(error) = told.map_err(io::Error::other).flatten() {
             log::debug!("the new parent of directory {} stays cached: {error}", attr.ino);
         }

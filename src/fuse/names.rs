@@ -52,16 +52,12 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
             my.note_moved_dir(thread, named, &attr).await;
             my.tell_growth(&attr).await;
             // The lookup is counted before the lease is checked, so a later recall pins the file.
-            let entry = my.named(named, &attr);
-            my.looked_up(&entry);
-            if !my.fs.needs_pin(&attr) {
-                return my.send_counted(reply, &entry);
+            my.looked_up(Some(named), &attr);
+            let is_protected = !my.fs.needs_pin(&attr) || my.fs.pin_for_use(attr.ino).await;
+            if is_protected || attempt == PIN_ATTEMPTS {
+                return my.send_entry(reply, &my.entry(Some(named), &attr));
             }
-            if my.fs.pin_for_use(attr.ino).await || attempt == PIN_ATTEMPTS {
-                // The entry's timeouts are from before the wait.
-                return my.send_counted(reply, &my.named(named, &attr));
-            }
-            my.forget(entry.attr.ino, 1);
+            my.forget(my.nodes.node(attr.ino), 1);
         }
     });
 }
@@ -77,7 +73,7 @@ pub(super) fn make(
     let (dir, name) = (on.ino(dir), name.to_vec());
     on.change(Kind::Change, by, reply, vec![(dir, Some(name.clone()))], |my, reply| async move {
         let made = my.fs.make(caller, dir, &name, new).await;
-        answer!(reply, made, |attr| my.send_entry(reply, &my.named((dir, &name), &attr)));
+        answer!(reply, made, |attr| my.send_entry(reply, &my.new_entry(Some((dir, &name)), &attr)));
     });
 }
 

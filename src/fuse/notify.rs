@@ -18,6 +18,7 @@ use std::sync::OnceLock;
 
 use fuser::INodeNo;
 
+const FUSE_NOTIFY_INVAL_INODE: u32 = 2;
 const FUSE_NOTIFY_INVAL_ENTRY: u32 = 3;
 const FUSE_NOTIFY_STORE: u32 = 4;
 const FUSE_NOTIFY_RESEND: u32 = 7;
@@ -45,9 +46,18 @@ impl Notifier {
     }
 
     /// Invalidates an inode's attributes, and its pages for `length` bytes from `offset`. A length
-    /// of 0 means up to the end, and a negative offset means no pages.
+    /// of 0 means up to the end.
     pub(super) fn inval_inode(&self, node: INodeNo, offset: i64, length: i64) -> io::Result<()> {
         self.session().inval_inode(node, offset, length)
+    }
+
+    /// Invalidates only an inode's attributes. Returns false if the kernel does not have the inode.
+    pub(super) fn inval_attributes(&self, node: INodeNo) -> io::Result<bool> {
+        let no_pages = (-1_i64).cast_unsigned();
+        self.write_unless(
+            libc::ENOENT,
+            &message(FUSE_NOTIFY_INVAL_INODE, &[node.0, no_pages, 0], &[], 0),
+        )
     }
 
     /// Expires a cached name, so that the kernel looks it up again before using it. Programs that

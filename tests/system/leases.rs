@@ -9,8 +9,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::ptr;
-use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Barrier, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -50,7 +50,8 @@ tests![
     the_kernel_is_notified_when_an_open_file_has_grown,
     a_chmod_applies_at_once_to_an_open_file_that_has_grown,
     a_size_notification_leaves_no_empty_page,
-    leases_outlive_no_leader,
+        a_reply_that_the_kernel_applies_late_leaves_no_old_size,
+leases_outlive_no_leader,
     a_stopped_reader_keeps_its_session_and_shows_no_old_data,
     a_mount_that_was_stopped_overwrites_nothing,
 ];
@@ -621,6 +622,41 @@ fn the_kernel_is_notified_when_an_open_file_has_grown() {
     shell(&one, "echo >> f");
     let is = file.metadata().expect("open");
     assert_eq!(cached(), (1, (is.mtime(), is.mtime_nsec() as u32)));
+}
+
+/// A program's own thread applies a reply, and may have to wait for a CPU first. Here it waits for
+/// its buffer instead, which is a mapping of a file on a stopped mount.
+fn a_reply_that_the_kernel_applies_late_leaves_no_old_size() {
+    let (mut cluster, one, two) = two_mounts();
+    shell(&one, "mkdir d; touch d/f; truncate -s 4096 buffer");
+    let file = File::open(cluster.add_mount().join("buffer")).expect("opened");
+    let mut buffer = Mapping::of(&file, 4096, libc::MAP_PRIVATE).expect("mapped");
+    drop(file);
+    cluster.sync();
+    let (dir, buffer) = (File::open(two.join("d")).expect("opened"), buffer.slice());
+    let (stalling, (tell, told)) = (cluster.mount_pid(2), mpsc::channel());
+    send(stalling, libc::SIGSTOP);
+    wait_for("the mount has stopped", HANGS, || is_stopped(&stalling).then_some(()));
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            tell.send(rustix::thread::gettid()).expect("sent");
+            let (fd, length) = (dir.as_raw_fd(), buffer.len());
+            // SAFETY: the buffer is writable, and has this length.
+            let listed =
+                unsafe { libc::syscall(libc::SYS_getdents64, fd, buffer.as_mut_ptr(), length) };
+            assert!(listed > 0);
+        });
+        let status = format!("/proc/self/task/{}/status", told.recv().expect("received"));
+        wait_for("the listing waits for its buffer", HANGS, || {
+            fs::read_to_string(&status).expect("read").contains("State:\tD").then_some(())
+        });
+        // The write must either wait for the listing, or make the kernel discard it.
+        let (done, written) = mpsc::channel::<()>();
+        scope.spawn(|| fs::write(one.join("d/f"), "new").map(|()| drop(done)).expect("written"));
+        written.recv_timeout(Duration::from_millis(500)).expect_err("nothing is sent");
+        send(stalling, libc::SIGCONT);
+    });
+    assert_eq!(rustix::fs::statat(&dir, "f", AtFlags::empty()).expect("found").st_size, 3);
 }
 
 /// The kernel discards a reply if it was notified of the size first, and would keep the old mode.
