@@ -19,7 +19,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::core::contact::{Lease, SharedTerm};
 use super::core::metadata_cache::{ChangeEffects, FillToken, Invalidation, MetadataCache};
@@ -85,6 +85,8 @@ pub(crate) struct Leases {
     pub(super) cache: Mutex<MetadataCache>,
     unanswered: Mutex<Unanswered>,
     pub(super) kernel: OnceLock<Arc<dyn Kernel>>,
+    /// Each invalidation in the kernel holds a receiver until it has finished.
+    pub(super) invalidations: watch::Sender<()>,
     pub(super) returns: Mutex<Returns>,
     pub(super) returned: Notify,
     /// Held while returned leases are being sent.
@@ -184,7 +186,7 @@ impl Leases {
         self.forget_in_kernel(Vec::new(), stale, Duration::ZERO)
     }
 
-    /// Invalidates this metadata and these pages in the kernel.
+    /// Invalidates this metadata and these pages in the kernel, even if the future is dropped.
     pub(super) fn forget_in_kernel(
         &self,
         invalid: Vec<Invalidation>,
@@ -193,10 +195,12 @@ impl Leases {
     ) -> BoxFuture<'static, ()> {
         let cache = invalid.into_iter().map(|invalid| Stale::cache(invalid, now));
         let stale: Vec<Stale> = cache.chain(pages).collect();
-        match self.kernel.get().filter(|_| !stale.is_empty()) {
-            Some(kernel) => kernel.forget(stale),
-            None => std::future::ready(()).boxed(),
-        }
+        let Some(kernel) = self.kernel.get().filter(|_| !stale.is_empty()) else {
+            return std::future::ready(()).boxed();
+        };
+        let running = self.invalidations.subscribe();
+        // A panic in that task ends the process.
+        task::spawn(kernel.forget(stale).map(move |()| drop(running))).map(drop).boxed()
     }
 }
 
@@ -258,7 +262,7 @@ impl Asking<'_> {
             leases.cache.lock().apply_changes(&self.token, changes, after, now);
         leases.give_back(unused_leases, Vec::new());
         if !invalid.is_empty() {
-            task::spawn(leases.forget_in_kernel(invalid, Vec::new(), now));
+            drop(leases.forget_in_kernel(invalid, Vec::new(), now));
         }
     }
 }

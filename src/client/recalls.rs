@@ -145,6 +145,8 @@ impl Leases {
         });
         let pages = open.map(|file| Stale::all_pages(file.ino)).collect();
         self.forget_in_kernel(invalid, pages, now).await;
+        // A recall or a cancelled call may still be invalidating what it took from the cache.
+        self.invalidations.closed().await;
         // The cache cannot list these files: their leases may have belonged to a dead process, or
         // an earlier call may have been cancelled.
         if let Some(kernel) = self.kernel.get() {

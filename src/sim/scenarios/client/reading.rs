@@ -27,6 +27,7 @@ stories! { reads_return_the_written_data:
     access_times_are_sent_in_batches,
     an_explicit_atime_overrides_earlier_reads,
     an_invalidation_does_not_wait_for_reads_that_wait_for_it,
+    emptying_the_cache_waits_for_earlier_invalidations,
     no_block_is_requested_twice_while_all_servers_are_slow,
     encrypted_files_survive_one_forging_server,
     a_read_waits_while_two_servers_forge,
@@ -164,6 +165,21 @@ async fn an_invalidation_does_not_wait_for_reads_that_wait_for_it(client: &Clien
         drop(kernel);
     };
     join!(soon(reads), other.truncate(ino, 0)).1.unwrap();
+}
+
+/// A mount empties its cache before it attaches to a leader, and starts again if the leader changes.
+async fn emptying_the_cache_waits_for_earlier_invalidations(client: &Client<'_>) {
+    let handle = client.open(client.closed(b"old").await).await;
+    client.read(handle, 0, 3).await;
+    let (fs, mut kernel) = (&client.fs, client.busy_kernel());
+    let clear = || Box::pin(fs.session.leases.clear(&fs.files, fs.session.monotonic()));
+    waits(&mut clear()).await;
+    let unfinished = kernel.recv().await.unwrap();
+    drop(kernel);
+    let mut again = clear();
+    waits(&mut again).await;
+    drop(unfinished);
+    soon(again).await;
 }
 
 async fn no_block_is_requested_twice_while_all_servers_are_slow(client: &Client<'_>) {
