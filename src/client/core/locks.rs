@@ -43,6 +43,17 @@ impl OwnLocks {
         }
     }
 
+    /// Like [`Self::is_met`], and a lock that is met then also belongs to `handle`. The kernel can
+    /// give a new open file the owner ID of a closed one, before it has reported the close.
+    pub(crate) fn confirm(&mut self, request: &LockRequest, handle: Handle) -> bool {
+        let is_met = self.is_met(request);
+        let held = self.holders.get_mut(&(request.kind, request.owner));
+        if let Some(held) = held.filter(|_| is_met && request.mode.is_some()) {
+            held.handles.insert(handle);
+        }
+        is_met
+    }
+
     /// Returns the requests to send to the monitors, in order. A flock(2) lock is released before
     /// it is converted to another mode, so that two owners that both upgrade a shared lock do not
     /// deadlock.

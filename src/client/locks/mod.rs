@@ -322,7 +322,10 @@ impl Locks {
         }
         let (locks, turn) = (Arc::clone(self), Some(turn));
         let granted = Granted { locks, file, turn, handle, session, undo: Vec::new() };
-        if granted.file.own.lock().is_met(&request) {
+        if granted.file.own.lock().confirm(&request, handle) {
+            if request.mode.is_some() {
+                self.record(&granted.file, request.ino, (session, handle));
+            }
             return Ok(Attempt::Granted(granted));
         }
         granted.file.note_taker(&request, self.session.monotonic());

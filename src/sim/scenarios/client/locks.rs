@@ -23,7 +23,8 @@ stories! { locks_are_taken_and_released:
     a_lock_granted_to_an_interrupted_call_is_undone,
     an_undelivered_lock_leaves_the_previous_one,
     locks_end_when_their_descriptor_is_closed,
-    closing_does_not_wait_for_silent_monitors,
+        a_late_close_keeps_the_lock_of_a_new_file_with_the_same_owner,
+closing_does_not_wait_for_silent_monitors,
     a_flock_is_released_before_it_is_converted,
     a_lock_that_ended_with_the_session_is_reported,
     readahead_on_a_closed_file_does_not_keep_its_lock,
@@ -154,6 +155,17 @@ async fn closing_does_not_wait_for_silent_monitors(client: &Client<'_>) {
     waits(&mut next).await;
     drop(reply);
     next.await.expect("the lock is free by then");
+}
+
+async fn a_late_close_keeps_the_lock_of_a_new_file_with_the_same_owner(client: &Client<'_>) {
+    let (ino, closed) = client.create().await;
+    client.try_lock(closed, flock(1, Exclusive)).await.unwrap();
+    let new = client.open(ino).await;
+    client.try_lock(new, flock(1, Exclusive)).await.unwrap();
+    client.fs.release(closed).await;
+    assert_eq!(client.holders(ino), [(1, Exclusive)]);
+    client.fs.release(new).await;
+    assert_eq!(client.holders(ino), []);
 }
 
 /// Otherwise two holders of a shared lock would wait for each other.
