@@ -65,6 +65,11 @@ impl SharedMount {
         })
     }
 
+    #[cfg(feature = "kubernetes")]
+    pub(super) fn is_read_only(&self) -> bool {
+        Options::parse(&self.mount.options, false).is_ok_and(|it| it.flags.is_read_only())
+    }
+
     /// Returns the mount's root, after mounting the cluster's `subtree` if necessary. The
     /// descriptor cannot lead to the local directory beneath the mount.
     pub(super) fn open(&self, cluster: &Cluster, subtree: &str) -> Result<Dir, Error> {

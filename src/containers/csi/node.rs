@@ -43,7 +43,7 @@ pub(super) fn publish(driver: &Driver, request: NodePublishVolumeRequest) -> Res
         let _exclusive = access.is_exclusive.then(|| be_only_user(driver, id)).transpose()?;
         return attach(driver, id, &target, &access);
     };
-    if !shows(&present, id) || !access.is_given_by(&present.mount_options) {
+    if !shows(driver, &present, id) || !access.is_given_by(&present.mount_options) {
         return Err(Status::already_exists(format!(
             "{} has another volume or other options: unpublish it first",
             target.display()
@@ -66,7 +66,8 @@ pub(super) fn unpublish(driver: &Driver, request: VolumeAtPath) -> Result<(), St
     let _operation = begin(driver, &target)?;
     // The directory of a static volume may have been renamed since.
     if !is_static(&request.volume_id)
-        && fuse::mounted_at(&target)?.is_some_and(|entry| !shows(&entry, &request.volume_id))
+        && fuse::mounted_at(&target)?
+            .is_some_and(|entry| !shows(driver, &entry, &request.volume_id))
     {
         return Err(not_published(&request));
     }
@@ -88,7 +89,7 @@ pub(super) fn usage(
     let _operation =
         driver.in_progress.begin(format!("another query about {}", target.display()))?;
     fuse::mounted_at(&target)?
-        .filter(|entry| shows(entry, &request.volume_id))
+        .filter(|entry| shows(driver, entry, &request.volume_id))
         .ok_or_else(|| not_published(&request))?;
     let space = rustix::fs::statvfs(&target).map_err(std::io::Error::from)?;
     let usage = |unit: i32, size: u64, total: u64, free: u64| {
@@ -190,7 +191,7 @@ fn give_to_group(dir: &Dir, group: u32) -> Result<(), PathError> {
 /// Fails if another pod on this node has the volume, or is getting it.
 fn be_only_user(driver: &Driver, id: &str) -> Result<Operation, Status> {
     let operation = driver.in_progress.begin(format!("another publication of {id}"))?;
-    let is_user = |entry: &MountEntry| !claim_mounts::is_own(entry) && shows(entry, id);
+    let is_user = |entry: &MountEntry| !claim_mounts::is_own(entry) && shows(driver, entry, id);
     if MountEntry::all()?.iter().any(is_user) {
         return Err(Status::failed_precondition(format!(
             "the access mode of {id} allows one pod: stop the other pod first"
@@ -199,14 +200,15 @@ fn be_only_user(driver: &Driver, id: &str) -> Result<Operation, Status> {
     Ok(operation)
 }
 
-fn shows(entry: &MountEntry, id: &str) -> bool {
-    // The mount table does not name the snapshot, but only a snapshot's own mount is read-only.
+fn shows(driver: &Driver, entry: &MountEntry, id: &str) -> bool {
+    // The mount table does not name the snapshot, but only a snapshot's own mount is read-only,
+    // unless all mounts are.
     let volume = split_handle(id).map_or(id, |(volume, _)| volume);
     let is_snapshot = !is_static(id)
         && Path::new(&entry.source).ends_with(volume)
         && entry.filesystem_options.starts_with("ro,");
     entry.is_okapifs()
-        && is_snapshot == (volume != id)
+        && (is_snapshot == (volume != id) || driver.volumes.shared.is_read_only())
         && shown_by(entry).is_ok_and(|path| path.ends_with(volume))
 }
 

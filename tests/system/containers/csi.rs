@@ -288,8 +288,12 @@ fn deletion(driver: &Driver) {
 
 impl Driver {
     fn start(&self) {
+        self.start_with("");
+    }
+
+    fn start_with(&self, flags: &str) {
         self.0.script(&format!(
-            "host spawn {0} csi okapifs csi node --name host{0} --secret secret --ready-port 7079",
+            "host spawn {0} csi okapifs csi node --name host{0} --secret secret --ready-port 7079 {flags}",
             self.1
         ));
         wait_until("the node has joined", PATIENCE, || self.delete("missing"));

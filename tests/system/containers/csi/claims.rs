@@ -97,6 +97,13 @@ pub(super) fn an_exclusive_claim_fences_its_old_holders() {
             .map(|it| it.warning),
         Ok(None)
     );
+
+    // A driver that mounts everything read-only does not mistake the claim for its snapshot.
+    assert_eq!(two.unpublish("x", "/mnt/x"), Ok(()));
+    site.kill(3, "csi");
+    three.start_with("-o ro");
+    three.publish_when_free("x");
+    assert_eq!(three.unpublish("x", "/mnt/x"), Ok(()));
 }
 
 pub(super) fn snapshots_are_shown_and_copied_exactly() {
