@@ -261,7 +261,8 @@ fn start_log(arguments: &Arguments) {
         _ => "trace",
     };
     // The feature `kubernetes` makes openraft log too, with a line for each heartbeat.
-    let filter = env_logger::Env::new().filter_or("OKAPIFS_LOG", format!("{level},openraft=off"));
+    let filter = env_logger::Env::new()
+        .filter_or("OKAPIFS_LOG", format!("{level},openraft=off,tracing::span=off"));
     env_logger::Builder::from_env(filter).format_target(false).init();
 }
 
