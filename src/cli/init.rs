@@ -98,9 +98,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let begun = create::begin(&dir, arguments.shape.into(), &address.monitor())?;
     let token = Token::new(TokenRole::Node, expires, begun.authority.fingerprint()?);
     create::add_agent(&dir, &address.agent())?;
-    let mut monitor = MonitorFile::load(&dir.of(create::FIRST_MONITOR))?;
-    monitor.agent = Some(address.agent());
-    monitor.save(&dir.of(create::FIRST_MONITOR))?;
+    MonitorFile::update(&dir.of(create::FIRST_MONITOR), |file| file.agent = Some(address.agent()))?;
     for (disk, name) in on_disks() {
         new_server::put_on_disk(&dir.of(&name), disk)?;
     }
@@ -112,7 +110,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     create::add_servers(&dir, servers, |_| host.clone(), |number| address.server(number))?;
     if arguments.fast {
         let (name, home) = (server_name(servers), dir.of(&server_name(servers)));
-        ServerFile { fast: true, ..ServerFile::load(&home)? }.save(&home)?;
+        ServerFile::update(&home, |file| file.fast = true)?;
         fast_server::warn_of_boot_disk(&dir, &name);
     }
     fast_server::suggest(&dir);

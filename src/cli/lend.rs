@@ -57,16 +57,16 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
                 take_away(&dir).await?;
                 print::line("this machine lends nothing");
             }
-            (Some(file), 0) => {
+            (Some(_), 0) => {
                 drain(&cluster, &dir).await?;
                 // This makes the server exit, and keeps it from being restarted.
-                ServerFile { removed: true, ..file }.save(dir.path())?;
+                ServerFile::update(dir.path(), |file| file.removed = true)?;
                 take_away(&dir).await?;
                 print::line(
                     "this machine's data has moved to other servers, and it no longer lends space",
                 );
             }
-            (Some(file), size) => {
+            (Some(_), size) => {
                 let now = dir.path().canonicalize()?;
                 if disk
                     .as_ref()
@@ -75,7 +75,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
                     bail!("this machine lends {} already: `okapifs lend 0` first", now.display());
                 }
                 as_server(&cluster, &dir).await?.call(&Request::Lending(Lending::Stay)).await?;
-                ServerFile { capacity_bytes: Some(size), ..file }.save(dir.path())?;
+                ServerFile::update(dir.path(), |file| file.capacity_bytes = Some(size))?;
                 print::line(format_args!("this machine lends up to {}", print::bytes(size)));
             }
             (None, size) => {

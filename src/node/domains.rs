@@ -91,7 +91,7 @@ async fn leaves_room(admin: &Admin, here: &[String]) -> anyhow::Result<bool> {
 /// next server can be restarted.
 async fn restart_in(dir: &NodeDir, admin: &Admin, name: &str, domain: &str) -> anyhow::Result<()> {
     let home = dir.of(name);
-    ServerFile { domain: domain.to_owned(), ..ServerFile::load(&home)? }.save(&home)?;
+    ServerFile::update(&home, |file| file.domain = domain.to_owned())?;
     if let Some(process) = dir.process(name) {
         task::blocking(move || process.stop(RESTART_TIMEOUT)).await??;
     }

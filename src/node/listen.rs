@@ -113,11 +113,11 @@ fn apply(dir: &NodeDir, moves: impl IntoIterator<Item = Move>) -> anyhow::Result
     for Move { name, to } in moves {
         let home = dir.of(&name);
         if name == AGENT {
-            AgentFile { listen: to, ..AgentFile::load(&home)? }.save(&home)?;
+            AgentFile::update(&home, |file| file.listen = to)?;
         } else if home.join(MonitorFile::NAME).exists() {
-            MonitorFile { listen: to, ..MonitorFile::load(&home)? }.save(&home)?;
+            MonitorFile::update(&home, |file| file.listen = to)?;
         } else {
-            ServerFile { listen: to, ..ServerFile::load(&home)? }.save(&home)?;
+            ServerFile::update(&home, |file| file.listen = to)?;
         }
     }
     Ok(())

@@ -78,7 +78,7 @@ async fn move_here(
     let listen = listen.unwrap_or(if was_here { &file.listen } else { port.address() }).to_owned();
     claim(admin, server).await?;
     if let Some(domain) = new_server::known_domain(&fleet, name) {
-        ServerFile { domain, ..file }.save(&server.home)?;
+        ServerFile::update(&server.home, |file| file.domain = domain)?;
     }
     server.attach(dir, listen, monitors)?;
     print::line(format_args!("{name} has moved to {}, with its data", server.home.display()));

@@ -94,7 +94,7 @@ fn settle_with(dir: &NodeDir, random: &dyn Random) -> anyhow::Result<Vec<Reserve
 fn settle_one<F: ConfigFile>(
     dir: &NodeDir,
     name: &str,
-    listen: impl Fn(&mut F) -> &mut String,
+    listen_of: impl Fn(&mut F) -> &mut String,
     random: Option<&dyn Random>,
     chosen: &mut Chosen,
 ) -> anyhow::Result<()> {
@@ -104,7 +104,7 @@ fn settle_one<F: ConfigFile>(
         return Ok(());
     }
     let Ok(mut file) = F::load(home) else { return Ok(()) };
-    let listen = listen(&mut file);
+    let listen = listen_of(&mut file);
     let is_fixed = NodeAddress::parse(listen).is_ok_and(|address| !address.is_loopback());
     let has_port = !listen.ends_with(":0");
     if has_port {
@@ -122,9 +122,9 @@ fn settle_one<F: ConfigFile>(
         print::note(format_args!("{listen} is taken by another program: {name} gets another port"));
     }
     let port = free(host(listen), random).with_context(|| format!("{name} cannot listen"))?;
-    *listen = port.address().to_owned();
+    F::update(home, |file| *listen_of(file) = port.address().to_owned())?;
     chosen.insert(name.to_owned(), port);
-    file.save(home)
+    Ok(())
 }
 
 /// Writes the monitors' addresses into every file, and the agent's address into the monitors'
@@ -162,15 +162,12 @@ fn tell_all(dir: &NodeDir) -> anyhow::Result<()> {
     change(&dir.client(), |file: &mut ClientFile| file.monitors = merged(&file.monitors))
 }
 
-/// Applies `change` to a file, and saves it if the content differs. An unreadable file is skipped.
-fn change<F: ConfigFile + Clone + PartialEq>(
+/// Applies `change` to a file. An unreadable file is skipped.
+fn change<F: ConfigFile>(
     home: &std::path::Path,
     change: impl FnOnce(&mut F),
 ) -> anyhow::Result<()> {
-    let Ok(before) = F::load(home) else { return Ok(()) };
-    let mut file = before.clone();
-    change(&mut file);
-    if file == before { Ok(()) } else { file.save(home) }
+    if F::load(home).is_ok() { F::update(home, change) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -189,6 +186,21 @@ mod tests {
             let port: u64 = self.0.rsplit_once(':').unwrap().1.parse().unwrap();
             bytes.copy_from_slice(&(port - QUIET_PORTS.start).to_le_bytes());
         }
+    }
+
+    /// A new monitor records its ID while `up` writes the other monitors' addresses.
+    #[test]
+    fn concurrent_changes_to_one_file_are_all_kept() {
+        let home = tempfile::tempdir().unwrap();
+        MonitorFile::new(ANY_PORT.to_owned(), Vec::new()).save(home.path()).unwrap();
+        std::thread::scope(|scope| {
+            for _ in 0..16 {
+                let count = |file: &mut MonitorFile| *file.id.get_or_insert(0) += 1;
+                let home = home.path();
+                scope.spawn(move || change(home, count).unwrap());
+            }
+        });
+        assert_eq!(MonitorFile::load(home.path()).unwrap().id, Some(16));
     }
 
     #[test]

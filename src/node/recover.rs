@@ -341,9 +341,9 @@ impl Recovery {
             members.push(MemberKey { role, name, key: member.key_hash() });
         }
         for home in &servers {
-            let file = ServerFile::load(home)?;
-            ServerFile { monitors: preferring(&signed.notice.monitor, file.monitors), ..file }
-                .save(home)?;
+            ServerFile::update(home, |file| {
+                file.monitors = preferring(&signed.notice.monitor, file.monitors.clone());
+            })?;
         }
         rejoin::retire_monitors(dir)?;
         Ok(members)

@@ -138,7 +138,7 @@ fn server(home: &Path, monitor: &str, token: &Token) -> anyhow::Result<()> {
         return Ok(());
     };
     readmitted.save(home)?;
-    ServerFile { monitors: readmitted.enrolled.monitors, ..ServerFile::load(home)? }.save(home)
+    ServerFile::update(home, |file| file.monitors = readmitted.enrolled.monitors)
 }
 
 /// Keeps the node's monitors from starting again. Their directories stay.
@@ -146,8 +146,8 @@ pub(super) fn retire_monitors(dir: &NodeDir) -> anyhow::Result<()> {
     for name in dir.live_monitors()? {
         let home = dir.of(&name);
         // A monitor without a readable configuration cannot start anyway.
-        if let Ok(file) = MonitorFile::load(&home) {
-            MonitorFile { removed: true, ..file }.save(&home)?;
+        if MonitorFile::load(&home).is_ok() {
+            MonitorFile::update(&home, |file| file.removed = true)?;
         }
     }
     Ok(())

@@ -38,7 +38,7 @@ pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::
         let ended = until_asked(serving, end).await?;
         if let Err(RunError::Removed { .. } | RunError::Retired { .. }) = &ended {
             // The agent does not start it again.
-            MonitorFile { removed: true, ..MonitorFile::load(dir)? }.save(dir)?;
+            MonitorFile::update(dir, |file| file.removed = true)?;
         }
         ended.with_context(|| format!("the monitor in {} cannot continue", dir.display()))?;
         daemon.retract()
@@ -88,10 +88,8 @@ fn timeout(seconds: u64) -> Option<Duration> {
 }
 
 fn remember(dir: &Path, milestone: Milestone) -> anyhow::Result<()> {
-    let mut file = MonitorFile::load(dir)?;
-    match milestone {
+    MonitorFile::update(dir, |file| match milestone {
         Milestone::Member(id) => file.id = Some(id.0),
         Milestone::Founded => file.new_cluster = None,
-    }
-    file.save(dir)
+    })
 }

@@ -95,7 +95,7 @@ pub(crate) fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
 /// Records a removal from the cluster in server.toml, so that the server is not started again.
 pub(super) fn note_end(dir: &Path, ended: Result<(), RunError>) -> anyhow::Result<()> {
     if let Err(RunError::Join(JoinError::Removed)) = &ended {
-        ServerFile { removed: true, ..ServerFile::load(dir)? }.save(dir)?;
+        ServerFile::update(dir, |file| file.removed = true)?;
     }
     ended.with_context(|| format!("the server in {} cannot continue", dir.display()))
 }

@@ -87,14 +87,16 @@ impl Member {
     /// Follows monitors that have moved, or that a recovery has given a new certificate authority.
     fn update(&self, named: &[String], token: &Token) -> anyhow::Result<()> {
         rejoin::machine(&NodeDir::new(&self.dir)?, &named[0], token)?;
-        let Cluster { monitors, credentials, .. } = find::configured(&self.dir)?;
+        let Cluster { credentials, .. } = find::configured(&self.dir)?;
         ensure!(
             credentials.authority() == token.authority,
             "it belongs to another cluster: drain it, delete {}, and reboot it",
             self.dir.display()
         );
-        let new = named.iter().filter(|address| !monitors.contains(address));
-        ClientFile { monitors: monitors.iter().chain(new).cloned().collect() }.save(&self.dir)
+        ClientFile::update(&self.dir, |ClientFile { monitors }| {
+            let new = named.iter().filter(|address| !monitors.contains(address));
+            *monitors = monitors.iter().chain(new).cloned().collect();
+        })
     }
 
     fn redeem(&self, monitors: &[String], token: &Token) -> anyhow::Result<()> {

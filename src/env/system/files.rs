@@ -25,24 +25,25 @@ pub(crate) const SECRET: u32 = 0o600;
 /// The message includes the path. The old file is left unchanged, unless syncing the directory
 /// fails after the rename. In that case the new file is in place, but a crash may undo the rename.
 pub(crate) fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    write_atomic_if(path, bytes, mode, || true)
+    update_atomic(path, mode, || Ok(Some(bytes))).map(drop)
 }
 
-/// Like [`write_atomic`], but only if `is_wanted` holds once it is this writer's turn.
-pub(crate) fn write_atomic_if(
+/// Like [`write_atomic`], but calls `content` once it is this writer's turn, so that it can read the
+/// file without losing another writer's change. It must not write into the same directory. Returns
+/// false if there was nothing to write.
+pub(crate) fn update_atomic<B: AsRef<[u8]>, E: From<io::Error>>(
     path: &Path,
-    bytes: &[u8],
     mode: u32,
-    is_wanted: impl FnOnce() -> bool,
-) -> io::Result<()> {
-    let written = File::open(parent(path)).and_then(|dir| {
-        dir.lock()?;
-        if is_wanted() { replace(path, bytes, mode).and_then(|()| dir.sync_all()) } else { Ok(()) }
-    });
-    written.map_err(|error| {
-        let message = format!("{} cannot be written: {error}", path.display());
-        io::Error::new(error.kind(), message)
-    })
+    content: impl FnOnce() -> Result<Option<B>, E>,
+) -> Result<bool, E> {
+    let with_path = |error: io::Error| {
+        io::Error::new(error.kind(), format!("{} cannot be written: {error}", path.display()))
+    };
+    let dir = File::open(parent(path)).map_err(with_path)?;
+    dir.lock().map_err(with_path)?;
+    let Some(bytes) = content()? else { return Ok(false) };
+    replace(path, bytes.as_ref(), mode).and_then(|()| dir.sync_all()).map_err(with_path)?;
+    Ok(true)
 }
 
 /// Removes a file. It is not an error if the file does not exist.

@@ -13,7 +13,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use super::files::{PUBLIC, remove_if_exists, write_atomic_if};
+use super::files::{PUBLIC, remove_if_exists, update_atomic};
 use super::rpc::{CallError, ConnectError, Connection};
 use crate::crypto::{Credentials, Role};
 use crate::types::{Incarnation, SignedNotice};
@@ -62,15 +62,11 @@ pub(crate) fn adopt(credentials: &Credentials, signed: &SignedNotice) -> io::Res
     }
     let save = |home: &Path| {
         // Another process that shares the directory may have written a newer notice.
-        write_atomic_if(
-            &home.join(FILE),
-            &[&[VERSION], &encode(signed)[..]].concat(),
-            PUBLIC,
-            || {
-                reload(credentials);
-                is_news()
-            },
-        )
+        update_atomic(&home.join(FILE), PUBLIC, || {
+            reload(credentials);
+            io::Result::Ok(is_news().then(|| [&[VERSION], &encode(signed)[..]].concat()))
+        })
+        .map(drop)
     };
     match credentials.home().map(save) {
         // An ordinary user's command may not write there. A client stores nothing, so it is enough

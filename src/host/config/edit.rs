@@ -6,19 +6,17 @@ use anyhow::{Context, anyhow};
 use toml::Value;
 use toml::de::DeTable;
 
-use crate::env::system::files::{PUBLIC, write_atomic};
+use crate::env::system::files::{PUBLIC, update_atomic};
 use crate::host::text::file;
 
 /// Updates the list of `host:port`s under `key`, and returns true if the file changed. Entries with
 /// host names are kept, because an administrator wrote them on purpose. A list that already
 /// contains all of `learnt` is left alone, because its other entries may be about to join.
 pub(crate) fn learn_addresses(path: &Path, key: &str, learnt: &[String]) -> anyhow::Result<bool> {
-    let text = file::read_toml(path)?;
-    let changed = replaced(&text, key, learnt)
-        .with_context(|| format!("{} cannot be changed", path.display()))?;
-    let Some(changed) = changed else { return Ok(false) };
-    write_atomic(path, changed.as_bytes(), PUBLIC)?;
-    Ok(true)
+    update_atomic(path, PUBLIC, || {
+        replaced(&file::read_toml(path)?, key, learnt)
+            .with_context(|| format!("{} cannot be changed", path.display()))
+    })
 }
 
 /// Returns the text with the updated list, or `None` if the list is already up to date.

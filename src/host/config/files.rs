@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::overrides::{self, Key, Kind, Setting};
 use super::values;
-use crate::env::system::files::{PUBLIC, write_atomic};
+use crate::env::system::files::{PUBLIC, update_atomic, write_atomic};
 use crate::host::text::file;
 use crate::types::{ClusterId, Width};
 
@@ -62,11 +62,26 @@ pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
         })
     }
 
-    /// Writes the file into `dir`.
+    /// Writes a new file into `dir`. Use [`Self::update`] to change an existing one.
     fn save(&self, dir: &Path) -> anyhow::Result<()> {
+        Ok(write_atomic(&dir.join(Self::NAME), self.to_text()?.as_bytes(), Self::MODE)?)
+    }
+
+    /// Changes the file in `dir`, and keeps what other processes change at the same time. If no
+    /// value changes, the file is not written.
+    fn update(dir: &Path, change: impl FnOnce(&mut Self)) -> anyhow::Result<()> {
+        let changed = || {
+            let mut file = Self::load(dir)?;
+            let before = file.to_text()?;
+            change(&mut file);
+            Ok(Some(file.to_text()?).filter(|after| *after != before))
+        };
+        update_atomic(&dir.join(Self::NAME), Self::MODE, changed).map(drop)
+    }
+
+    fn to_text(&self) -> anyhow::Result<String> {
         let about: String = Self::ABOUT.lines().map(|line| format!("# {line}\n")).collect();
-        let text = format!("{about}\n{}", toml::to_string(self)?);
-        Ok(write_atomic(&dir.join(Self::NAME), text.as_bytes(), Self::MODE)?)
+        Ok(format!("{about}\n{}", toml::to_string(self)?))
     }
 }
 
