@@ -9,8 +9,8 @@ use super::txn::{Txn, exists, get, scan, take};
 use super::{keys, mirrors};
 use crate::crypto::Role;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::TokenHash;
 use crate::types::level::MACHINES_LEVEL;
+use crate::types::{ServerId, TokenHash};
 use crate::wire::machines::host;
 use crate::wire::registry::{Facts, Registry, machine_of_agent};
 
@@ -57,12 +57,25 @@ pub(super) fn change(
     Ok(())
 }
 
-/// Takes a member away from its machine, which keeps the labels of a server.
-pub(super) fn release(
+/// Records the labels of a removed server. A machine that has been dead since before level 5 has
+/// never reported its members, so the server's own description names it.
+pub(super) fn forget_server(
     txn: &mut Txn<'_>,
-    member: &str,
-    server: Option<&Server>,
+    id: ServerId,
+    server: &Server,
 ) -> Result<(), StoreError> {
+    let all = take(txn, &keys::all::<MachineRecord>(), usize::MAX)?;
+    if !all.iter().any(|(_, record)| record.facts.members.contains(&server.name))
+        && let Some(machine) = get(txn, &keys::described(id))?.and_then(|it| it.description.client)
+        && exists(txn, &keys::member(Role::Client, &machine))?
+    {
+        assign(txn, &machine, &server.name, None)?;
+    }
+    release(txn, &server.name, Some(server))
+}
+
+/// Takes a member away from its machine, which keeps the labels of a server.
+fn release(txn: &mut Txn<'_>, member: &str, server: Option<&Server>) -> Result<(), StoreError> {
     for (id, mut record) in take(txn, &keys::all::<MachineRecord>(), usize::MAX)? {
         if record.facts.members.remove(member) {
             let labels = server.map(|one| [member, host(&one.info.address), &one.info.domain]);

@@ -167,7 +167,7 @@ pub(super) fn remove(txn: &mut Txn<'_>, at: At, name: &str) -> Result<Outcome, S
     if dead.len() == FORGOTTEN_MAX {
         return Ok(Outcome::Partly);
     }
-    machines::release(txn, name, Some(&server))?;
+    machines::forget_server(txn, id, &server)?;
     txn.delete(&keys::server(id));
     if exists(txn, &keys::described(id))? {
         txn.delete(&keys::described(id));

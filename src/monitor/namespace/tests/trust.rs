@@ -4,8 +4,10 @@ use super::*;
 use crate::crypto::Role;
 use crate::monitor::namespace::records::MonitorState;
 use crate::monitor::namespace::trust::{Founding, MemberKey, TrustAction, TrustOutcome};
+use crate::types::level::MACHINES_LEVEL;
 use crate::types::{MonitorGrant, MonitorId, Program};
 use crate::wire::peers::Profile;
+use crate::wire::servers::Description;
 use crate::wire::trust::{Enrolling, TokenRefusal};
 
 const HASH: TokenHash = TokenHash([7; 32]);
@@ -258,4 +260,20 @@ fn a_monitor_is_enrolled_in_the_place_of_one_that_is_lost() {
 fn profile() -> Profile {
     let (address, node) = ("a:1".to_owned(), "node".to_owned());
     Profile { address, agent: None, start: 1, program: Program::this(), node, pid: 1 }
+}
+
+/// The machine has been dead since before level 5. Without the label, a repeated command would
+/// remove the successor at that address.
+#[test]
+fn a_machine_that_never_reported_its_server_keeps_its_labels() {
+    let mut world = World::new(0);
+    assert_eq!(world.act(Action::RaiseFeatureLevel(MACHINES_LEVEL)), Outcome::Done);
+    add(&mut world, HASH, TokenRole::Client, HOUR_S);
+    redeem(&mut world, HASH, "host", &[key(1)]);
+    let server = world.register("old", "attic");
+    let description = Description { client: Some("host".to_owned()), ..Description::default() };
+    world.act(Action::DescribeServer { server, description });
+    assert_eq!(world.act(Action::RemoveServer { name: "old".to_owned() }), Outcome::Done);
+    let facts = query::facts(&world.store, "host").unwrap();
+    assert!(facts.former_labels.contains("attic") && facts.members.is_empty(), "{facts:?}");
 }

@@ -15,6 +15,7 @@ use crate::env::system::node;
 use crate::types::{ServerDuty, ServerState};
 use crate::wire::admin::{MonitorStatus, ServerStatus, any_of, listed};
 use crate::wire::machines::{ID_PREFIX, Liveness, Machine, host};
+use crate::wire::registry::Facts;
 
 /// The one machine that a destructive command applies to.
 #[derive(Debug)]
@@ -98,6 +99,13 @@ fn ambiguous(typed: &str, found: &[Machine<'_>]) -> anyhow::Error {
     anyhow!("{typed} matches several machines: name {}", any_of(&Vec::from_iter(each)))
 }
 
+/// Returns true for a dead node whose servers were removed before level 5.
+fn has_lost_labels(machine: &Machine<'_>) -> bool {
+    machine.entry.is_some_and(|entry| entry.is_node && entry.facts == Facts::default())
+        && machine.servers.is_empty()
+        && machine.liveness() == Liveness::Dead
+}
+
 /// Chooses the machine to retire among several: the only dead one, if all others run.
 fn only_one<'a>(fleet: &Fleet, typed: &str, found: &[Machine<'a>]) -> anyhow::Result<Machine<'a>> {
     let stopped = Vec::from_iter(found.iter().filter(|one| one.liveness() != Liveness::Running));
@@ -105,8 +113,10 @@ fn only_one<'a>(fleet: &Fleet, typed: &str, found: &[Machine<'a>]) -> anyhow::Re
         ([], _) => bail!("there is no machine {typed}: `okapifs machine list` shows all"),
         ([only], _) => {
             let is_exact = typed.starts_with(ID_PREFIX) || only.name == typed && only.id == typed;
+            let may_lack_labels =
+                fleet.may_lack_labels || fleet.machines().iter().any(has_lost_labels);
             ensure!(
-                is_exact || !fleet.may_lack_labels || !stopped.is_empty(),
+                is_exact || !may_lack_labels || !stopped.is_empty(),
                 "{typed} matches a running machine, but may have been another machine before: if you mean the running one, name {ID_PREFIX}{}",
                 only.id
             );

@@ -69,6 +69,11 @@ fn remove_third(fleet: &mut Fleet) {
     old.facts.former_labels = ["192.0.2.3".to_owned()].into();
 }
 
+fn remove_members_of_third_before_level_5(fleet: &mut Fleet) {
+    remove_third(fleet);
+    *entry(fleet, "host3") = Entry { is_node: true, is_revoked: true, ..Entry::default() };
+}
+
 fn replace_first(fleet: &mut Fleet) {
     kill(fleet, 1);
     join(fleet, 4, "host1");
@@ -118,6 +123,7 @@ const CASES: &[Case] = &[
     (replace_third, "id:host3-2", "host3-2", "yyyyyy"),
     (remove_third, "host3", "host3", "------"),
     (remove_third, "192.0.2.3", "", "------"),
+    (remove_members_of_third_before_level_5, "192.0.2.3", "", "------"),
     (replace_first, "host1", "1", "y-yyy-"),
 ];
 
