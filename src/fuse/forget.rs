@@ -277,16 +277,15 @@ fn forget_attrs(mine: &Shared, stale: &[Stale]) {
         let node = mine.nodes.node(ino);
         let found = mine.notifier.inval_attributes(node);
         let is_missing = matches!(found, Ok(false));
-        check(found.map(drop), ino);
+        check(mine, found.map(drop), ino);
         is_missing && mine.known.surely_knows(node)
     };
-    let is_mounted = || matches!(mine.notifier.inval_attributes(INodeNo::ROOT), Ok(true));
     let mut unsure = Vec::from_iter(stale.iter().filter(|stale| has_attr(mine, stale)));
     unsure.retain(|it| misses(it.ino) || it.attr_for > JUST_TOLD);
     let begun = Instant::now();
     while !unsure.is_empty() {
         thread::sleep(TAKEN_UP);
-        unsure.retain(|stale| misses(stale.ino) && is_mounted());
+        unsure.retain(|stale| misses(stale.ino) && is_mounted(mine));
         if let Some(Stale { ino, .. }) = unsure.first()
             && begun.elapsed() >= INSTANTIATION_TIMEOUT
         {
@@ -307,7 +306,7 @@ fn forget_pages(mine: &Shared, stale: &[Stale]) {
         for Range { start, end } in &file.pages {
             // A length of 0 means up to the end.
             let length = if *end == u64::MAX { 0 } else { end - start };
-            check(mine.notifier.inval_inode(node, clamp(*start), clamp(length)), file.ino);
+            check(mine, mine.notifier.inval_inode(node, clamp(*start), clamp(length)), file.ino);
         }
     }
     mine.open_files.lock().dropped(&inos);
@@ -320,16 +319,20 @@ fn forget_names(mine: &Shared, stale: &[Stale], begun: Instant) {
             if begun.elapsed() >= dir.names_for {
                 break;
             }
-            check(mine.notifier.inval_entry(node, name), dir.ino);
+            check(mine, mine.notifier.inval_entry(node, name), dir.ino);
         }
     }
 }
 
-fn check(told: io::Result<()>, ino: Ino) {
-    match told {
-        Ok(()) => {}
-        // The filesystem has been unmounted or is being unmounted.
-        Err(error) if error.raw_os_error() == Some(libc::ENOTCONN) => {}
-        Err(error) => log::warn!("the kernel's cache of inode {ino} may be stale: {error}"),
+fn is_mounted(mine: &Shared) -> bool {
+    matches!(mine.notifier.inval_attributes(INodeNo::ROOT), Ok(true))
+}
+
+/// After an unmount, notifications fail with an error that depends on the kernel's version.
+fn check(mine: &Shared, told: io::Result<()>, ino: Ino) {
+    if let Err(error) = told
+        && is_mounted(mine)
+    {
+        log::warn!("the kernel's cache of inode {ino} may be stale: {error}");
     }
 }
