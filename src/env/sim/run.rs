@@ -32,6 +32,15 @@ const SCRIPT_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Unoptimized futures need more than the default.
 const STACK_BYTES: usize = 64 << 20;
 
+/// By default, ahash mixes a memory address into its seeds, which decide what a cache evicts.
+struct NoAddresses;
+
+impl ahash::random_state::RandomSource for NoAddresses {
+    fn gen_hasher_seed(&self) -> usize {
+        0
+    }
+}
+
 /// The output of a run, and the checker that has failed it.
 pub(crate) struct Outcome {
     pub(crate) output: String,
@@ -149,6 +158,7 @@ pub(crate) fn enter(
     // A new thread has not seeded its hash maps yet.
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
         libc::interpose(seed);
+        ahash::random_state::set_random_source(NoAddresses).expect("ahash has not been used yet");
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().expect("it needs no I/O");
         runtime.block_on(async {
