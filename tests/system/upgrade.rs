@@ -129,6 +129,8 @@ fn mounts_are_replaced_while_in_use() {
     let mnt = cluster.mnt();
     let source = cluster.scratch().join("source");
     make_tree(&source, 60, 2, 7);
+    // The kernel refuses a hard link across the swap: see docs/reference/compatibility.md.
+    success(Command::new("find").arg(&source).args(["-name", "hard *", "-delete"]));
     let mut load = load::start(&mnt, "load", &source);
     load.start("seen", |home, rounds| is_always_seen(&home, rounds));
     let first = cluster.mount_pid(0);
