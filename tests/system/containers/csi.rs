@@ -288,12 +288,12 @@ fn deletion(driver: &Driver) {
 
 impl Driver {
     fn start(&self) {
-        self.start_with("");
+        self.start_with("--ready-port 7079");
     }
 
     fn start_with(&self, flags: &str) {
         self.0.script(&format!(
-            "host spawn {0} csi okapifs csi node --name host{0} --secret secret --ready-port 7079 {flags}",
+            "host spawn {0} csi okapifs csi node --name host{0} --secret secret {flags}",
             self.1
         ));
         wait_until("the node has joined", PATIENCE, || self.delete("missing"));
