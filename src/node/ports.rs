@@ -162,12 +162,16 @@ fn tell_all(dir: &NodeDir) -> anyhow::Result<()> {
     change(&dir.client(), |file: &mut ClientFile| file.monitors = merged(&file.monitors))
 }
 
-/// Applies `change` to a file. An unreadable file is skipped.
-fn change<F: ConfigFile>(
+/// Applies `change` to a file. An unreadable or unchanged file is skipped, without waiting for the
+/// directory's lock.
+fn change<F: ConfigFile + Clone + PartialEq>(
     home: &std::path::Path,
-    change: impl FnOnce(&mut F),
+    change: impl Fn(&mut F),
 ) -> anyhow::Result<()> {
-    if F::load(home).is_ok() { F::update(home, change) } else { Ok(()) }
+    let Ok(before) = F::load(home) else { return Ok(()) };
+    let mut file = before.clone();
+    change(&mut file);
+    if file == before { Ok(()) } else { F::update(home, change) }
 }
 
 #[cfg(test)]
@@ -176,6 +180,7 @@ mod tests {
 
     use super::super::create;
     use super::*;
+    use crate::host::config::edit::learn_addresses;
     use crate::types::Width;
 
     /// Always draws the port of this address.
@@ -186,6 +191,22 @@ mod tests {
             let port: u64 = self.0.rsplit_once(':').unwrap().1.parse().unwrap();
             bytes.copy_from_slice(&(port - QUIET_PORTS.start).to_le_bytes());
         }
+    }
+
+    #[test]
+    fn an_unchanged_file_needs_no_lock() {
+        let home = tempfile::tempdir().unwrap();
+        let monitors = vec![ANY_PORT.to_owned()];
+        ClientFile { monitors: monitors.clone() }.save(home.path()).unwrap();
+        let lock = std::fs::File::open(home.path()).unwrap();
+        lock.lock().unwrap();
+        let (tell, told) = std::sync::mpsc::channel();
+        let dir = home.path().to_owned();
+        std::thread::spawn(move || {
+            change(&dir, |_: &mut ClientFile| {}).unwrap();
+            tell.send(learn_addresses(&dir.join(ClientFile::NAME), "monitors", &monitors).unwrap())
+        });
+        assert_eq!(told.recv_timeout(std::time::Duration::from_secs(30)), Ok(false));
     }
 
     /// A new monitor records its ID while `up` writes the other monitors' addresses.

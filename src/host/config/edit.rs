@@ -13,10 +13,12 @@ use crate::host::text::file;
 /// host names are kept, because an administrator wrote them on purpose. A list that already
 /// contains all of `learnt` is left alone, because its other entries may be about to join.
 pub(crate) fn learn_addresses(path: &Path, key: &str, learnt: &[String]) -> anyhow::Result<bool> {
-    update_atomic(path, PUBLIC, || {
+    let changed = || {
         replaced(&file::read_toml(path)?, key, learnt)
             .with_context(|| format!("{} cannot be changed", path.display()))
-    })
+    };
+    // Any user can hold the directory's lock, so only a real change waits for it.
+    Ok(changed()?.is_some() && update_atomic(path, PUBLIC, changed)?)
 }
 
 /// Returns the text with the updated list, or `None` if the list is already up to date.
