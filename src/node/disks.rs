@@ -94,10 +94,14 @@ impl DiskServer {
         monitors: Vec<String>,
     ) -> anyhow::Result<()> {
         self.refuse_second_directory(dir)?;
-        let (link, old) = (dir.of(self.name()), ServerFile::load(&self.home)?);
-        let domain = new_server::domain_beside(dir, self.name())?.unwrap_or(old.domain);
-        let advertise = old.advertise.filter(|_| old.listen == listen);
-        ServerFile { listen, advertise, domain, monitors, ..old }.save(&self.home)?;
+        let (link, domain) = (dir.of(self.name()), new_server::domain_beside(dir, self.name())?);
+        ServerFile::update(&self.home, |file| {
+            file.advertise.take_if(|_| file.listen != listen);
+            if let Some(domain) = domain {
+                file.domain = domain;
+            }
+            (file.listen, file.monitors) = (listen, monitors);
+        })?;
         if self.is_in(dir) {
             return Ok(());
         }
