@@ -285,10 +285,9 @@ fn forget_attrs(mine: &Shared, stale: &[Stale]) {
     let begun = Instant::now();
     while !unsure.is_empty() {
         thread::sleep(TAKEN_UP);
-        unsure.retain(|stale| misses(stale.ino) && is_mounted(mine));
-        if let Some(Stale { ino, .. }) = unsure.first()
-            && begun.elapsed() >= INSTANTIATION_TIMEOUT
-        {
+        unsure.retain(|stale| misses(stale.ino));
+        let Some(Stale { ino, .. }) = unsure.first().filter(|_| is_mounted(mine)) else { return };
+        if begun.elapsed() >= INSTANTIATION_TIMEOUT {
             log::warn!(
                 "inode {ino} may show old attributes for a second, because a program is stalled in the kernel: check this machine's load"
             );
