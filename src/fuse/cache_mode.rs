@@ -137,6 +137,14 @@ impl OpenFiles {
         !is_known && !self.dropping.get(&ino).is_some_and(is_late)
     }
 
+    /// Returns the offset from which cached pages may show zeros for a direct writer's data.
+    /// `lowest` is the lower bound of the kernel's size, which rises before the kernel has a reply.
+    pub(super) fn stale_padding(&self, ino: Ino, lowest: u64) -> Option<u64> {
+        let file = self.files.get(&ino)?;
+        let old_end = file.end.map_or(lowest, |end| end.min(lowest));
+        file.any(|open| open.caching == Caching::Direct).then_some(old_end)
+    }
+
     /// Records that the kernel was notified of an open file's size.
     pub(super) fn knows(&mut self, ino: Ino, end: u64) {
         if let Some(file) = self.files.get_mut(&ino) {

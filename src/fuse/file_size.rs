@@ -21,6 +21,10 @@
 //! would undo a local truncation. So these replies get it only for [steady](super::inode_table)
 //! files.
 //!
+//! The kernel pads a file's last page with zeros, and a larger size turns them into data. That page
+//! can still be cached while a direct write that has extended the file waits for its reply. So if
+//! the file has a direct writer, the notification also drops the pages from the old size on.
+//!
 //! The notification is skipped if pages could not be dropped in time ([`forget`](super::forget)).
 //! The kernel then has to detect from the attributes that the pages are stale, and it would not if
 //! it already had the new size.
@@ -92,10 +96,10 @@ impl Shared {
         }
         // The notification may block on a page that is being read.
         let (notifier, node) = (Arc::clone(&self.notifier), self.nodes.node(ino));
-        self.known.may_end(node, end);
-        let told = task::blocking(move || notifier.reaches(node, end)).await;
-        // A local truncation may have overtaken the notification, and reset the bounds.
-        self.known.may_end(node, end);
+        let lowest = self.known.ends(node).map_or(end, |(lowest, _)| lowest);
+        let stale_from = self.open_files.lock().stale_padding(ino, lowest).unwrap_or(end);
+        let announced = self.known.announce(node, end);
+        let told = task::blocking(move || notifier.reaches(node, *announced, stale_from)).await;
         match told.map_err(io::Error::other).and_then(|told| told) {
             Ok(()) => self.open_files.lock().knows(ino, end),
             Err(error) => {

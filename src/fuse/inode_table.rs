@@ -24,7 +24,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
@@ -70,6 +70,8 @@ struct Hints {
     /// The number of inodes that must be added before the next pruning. Without it, inodes that the
     /// kernel cannot drop would be tried again and again.
     additions_due: usize,
+    /// The sizes in the notifications that are being sent.
+    announced: Vec<(INodeNo, Weak<u64>)>,
 }
 
 #[derive(Default)]
@@ -365,6 +367,19 @@ impl InodeTable {
         self.change(node, |inode| inode.may_end(end));
     }
 
+    /// Like [`Self::may_end`], for a notification. A truncation can overtake that, so the size
+    /// stays within the bounds until the result is dropped.
+    pub(super) fn announce(&self, node: INodeNo, end: u64) -> Arc<u64> {
+        let announced = Arc::new(end);
+        self.change(node, |inode| {
+            inode.may_end(end);
+            let mut hints = self.hints.lock();
+            hints.announced.retain(|(_, end)| end.strong_count() > 0);
+            hints.announced.push((node, Arc::downgrade(&announced)));
+        });
+        announced
+    }
+
     /// Records a short read that is about to be sent, from which the kernel may infer that the file
     /// ends at `end`.
     pub(super) fn may_be_shorter(&self, node: INodeNo, end: u64) {
@@ -381,7 +396,12 @@ impl InodeTable {
 
     /// Records that the file was truncated or extended to `end`, before the reply is sent.
     pub(super) fn was_cut_to(&self, node: INodeNo, end: u64) {
-        self.change(node, |inode| inode.ends = (end, end));
+        self.change(node, |inode| {
+            let hints = self.hints.lock();
+            let announced = hints.announced.iter().filter(|(other, _)| *other == node);
+            let sizes = announced.filter_map(|(_, size)| size.upgrade());
+            inode.ends = (end, sizes.map(|size| *size).fold(end, u64::max));
+        });
     }
 
     /// Records that the reply to a write or a truncation has been sent.
@@ -509,5 +529,18 @@ mod tests {
         assert_eq!(known.ends(FILE), Some((25, 30)));
         known.was_cut_to(FILE, 3);
         assert_eq!(known.ends(FILE), Some((3, 3)));
+    }
+
+    /// With exact bounds, an append at the announced size would leave a hole in the file.
+    #[test]
+    fn a_truncation_keeps_the_size_of_a_notification_that_it_overtakes() {
+        let known = InodeTable::new(&Journal::default(), LIMIT);
+        look_up(&known, 10);
+        let announced = known.announce(FILE, 20);
+        known.was_cut_to(FILE, 0);
+        assert_eq!(known.ends(FILE), Some((0, 20)));
+        drop(announced);
+        known.was_cut_to(FILE, 0);
+        assert_eq!(known.ends(FILE), Some((0, 0)));
     }
 }

@@ -20,6 +20,7 @@ use crate::common::cluster::{Cluster, is_stopped, send};
 use crate::common::files::{Random, copy, make_tree};
 use crate::common::mounts::{count, messages, shell, two_mounts, xattr};
 use crate::common::runner::{long, skip, tests};
+use crate::common::stopped_thread::StoppedThread;
 use crate::common::{wait_for, wait_until};
 use crate::posix::calls::Mapping;
 
@@ -50,8 +51,9 @@ tests![
     the_kernel_is_notified_when_an_open_file_has_grown,
     a_chmod_applies_at_once_to_an_open_file_that_has_grown,
     a_size_notification_leaves_no_empty_page,
-        a_reply_that_the_kernel_applies_late_leaves_no_old_size,
-leases_outlive_no_leader,
+    a_reader_sees_no_zeros_before_a_local_append_returns,
+    a_reply_that_the_kernel_applies_late_leaves_no_old_size,
+    leases_outlive_no_leader,
     a_stopped_reader_keeps_its_session_and_shows_no_old_data,
     a_mount_that_was_stopped_overwrites_nothing,
 ];
@@ -690,6 +692,26 @@ fn a_size_notification_leaves_no_empty_page() {
         skip(&format!("cachestat(2) needs Linux 6.5: {}", std::io::Error::last_os_error()));
     }
     assert_eq!(pages[0], 0, "cached pages");
+}
+
+/// The reader caches the last page while the append waits for the other mount's lease. It then
+/// learns the new size before the append has dropped that page.
+fn a_reader_sees_no_zeros_before_a_local_append_returns() {
+    let (cluster, one, two) = two_mounts();
+    fs::write(one.join("f"), "x").expect("written");
+    let reader = File::open(one.join("f")).expect("opened");
+    let mut writer = File::options().append(true).open(one.join("f")).expect("opened");
+    let mut other = File::open(two.join("f")).expect("opened");
+    other.read_exact(&mut [0]).expect("read");
+    thread::scope(|scope| {
+        let _stopped = StoppedThread::of(cluster.mount_pid(0), "okapifs-inval");
+        scope.spawn(|| writer.write_all(&[b'x'; RECORD - 1]).expect("appended"));
+        let (mut seen, began) = ([0; RECORD], Instant::now());
+        while reader.read_at(&mut seen, 0).expect("read") < RECORD {
+            assert!(began.elapsed() < HANGS, "the file has not grown");
+        }
+        assert_eq!(seen.iter().position(|byte| *byte != b'x'), None, "the first wrong byte");
+    });
 }
 
 fn leases_outlive_no_leader() {

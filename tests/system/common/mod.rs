@@ -28,6 +28,7 @@ pub(crate) mod programs;
 pub(crate) mod runner;
 mod schedule;
 pub(crate) mod shadow;
+pub(crate) mod stopped_thread;
 pub(crate) mod tools;
 pub(crate) mod workloads;
 
