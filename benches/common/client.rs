@@ -45,7 +45,7 @@ impl Client {
 
     /// Goes on with a session over a new connection.
     pub(crate) async fn attach(dir: &Path, session: SessionId) -> anyhow::Result<Self> {
-        Self::begin(dir, Request::Attach(Attach { session, pins: Vec::new(), more: false })).await
+        Self::begin(dir, Request::Attach(attachment(session))).await
     }
 
     async fn begin(dir: &Path, request: Request) -> anyhow::Result<Self> {
@@ -60,13 +60,38 @@ impl Client {
         bail!("no monitor gives a session");
     }
 
+    /// Sends a request, and repeats it after an election, which a busy machine can cause.
+    async fn call(&self, request: &Request) -> anyhow::Result<Response> {
+        loop {
+            match call(&self.connection, request).await? {
+                Response::Refused(Refusal::NotAttached) => {}
+                response => return Ok(response),
+            }
+            self.reattach().await?;
+            println!("the session had to be attached again");
+        }
+    }
+
+    async fn reattach(&self) -> anyhow::Result<()> {
+        let mut request = Request::Attach(attachment(self.session));
+        loop {
+            match call(&self.connection, &request).await? {
+                Response::Session(_) => return Ok(()),
+                Response::Refused(Refusal::Detached(detached)) => {
+                    request = Request::Reattach { attach: attachment(self.session), detached };
+                }
+                other => bail!("attaching the session again was answered with {other:?}"),
+            }
+        }
+    }
+
     async fn keep_alive(self) {
         loop {
             tokio::time::sleep(RENEWAL).await;
             let (session, stalled) = (self.session, Vec::new());
             let renew = Renew { session, placement_version: 0, stalled, tickets: false };
             // A connection that is gone shows where changes are sent.
-            let renewed = call(&self.connection, &Request::Renew(renew)).await;
+            let renewed = self.call(&Request::Renew(renew)).await;
             if matches!(renewed, Err(_) | Ok(Response::Refused(Refusal::SessionClosed))) {
                 return;
             }
@@ -79,7 +104,7 @@ impl Client {
         mutations: Vec<Mutation>,
     ) -> anyhow::Result<Vec<Result<Reply, Errno>>> {
         let request = Request::Mutate { session: self.session, mutations };
-        match call(&self.connection, &request).await? {
+        match self.call(&request).await? {
             Response::Mutated(answers, _) => Ok(answers),
             other => bail!("changes were answered with {other:?}"),
         }
@@ -88,7 +113,7 @@ impl Client {
     /// Asks one question.
     pub(crate) async fn query(&self, query: Query) -> anyhow::Result<Result<Answer, Errno>> {
         let request = Request::Query { session: self.session, queries: vec![query] };
-        match call(&self.connection, &request).await? {
+        match self.call(&request).await? {
             Response::Answers(answers, _) | Response::CommonAnswers(answers, ..) => {
                 answers.into_iter().next().context("no answer")
             }
@@ -98,7 +123,7 @@ impl Client {
 
     /// Sends an administrative request.
     pub(crate) async fn admin(&self, request: admin::Request) -> anyhow::Result<admin::Response> {
-        match call(&self.connection, &Request::Admin(request)).await? {
+        match self.call(&Request::Admin(request)).await? {
             Response::Admin(response) => Ok(response),
             other => bail!("an administrative request was answered with {other:?}"),
         }
@@ -114,11 +139,15 @@ impl Client {
 
     /// Ends the session.
     pub(crate) async fn close(self) -> anyhow::Result<()> {
-        match call(&self.connection, &Request::CloseSession(self.session)).await? {
+        match self.call(&Request::CloseSession(self.session)).await? {
             Response::Done => Ok(()),
             other => bail!("the session's end was answered with {other:?}"),
         }
     }
+}
+
+fn attachment(session: SessionId) -> Attach {
+    Attach { session, pins: Vec::new(), more: false }
 }
 
 /// Returns the addresses of the monitors of the cluster in `dir`.

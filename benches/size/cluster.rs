@@ -19,6 +19,7 @@ use crate::disk::Disk;
 use crate::waits;
 
 pub(crate) const MOUNT: &str = "mount";
+const LOG_LINES_SHOWN: usize = 20;
 
 pub(crate) struct Cluster {
     /// Commands run in this directory. It contains `cluster/`, `mnt/` and the disk images.
@@ -159,6 +160,16 @@ impl Cluster {
         self.run("okapifs down cluster")?;
         self.disks.iter().try_for_each(Disk::unmount)?;
         Ok(fs::remove_dir_all(&self.dir)?)
+    }
+
+    /// Prints the end of each monitor's log, which [`Self::remove`] deletes.
+    pub(crate) fn print_logs(&self) -> anyhow::Result<()> {
+        for name in self.members("monitor-")? {
+            let log = fs::read_to_string(self.log(&name))?;
+            let older = log.lines().count().saturating_sub(LOG_LINES_SHOWN);
+            log.lines().skip(older).for_each(|line| println!("{name}: {line}"));
+        }
+        Ok(())
     }
 
     fn run_file(&self, name: &str) -> PathBuf {

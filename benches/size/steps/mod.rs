@@ -141,7 +141,10 @@ impl Plan {
             let mut bench = Bench { cluster, stripes, report };
             let outcome =
                 work(&mut bench).with_context(|| format!("the {name} cluster is given up"));
-            bench.note(outcome);
+            if outcome.is_err() {
+                bench.note(outcome);
+                bench.note(bench.cluster.print_logs());
+            }
             bench.cluster.remove()
         });
         if let Err(error) = outcome {
