@@ -1,6 +1,6 @@
 //! Follows the change feed during the faults, and runs `who` and `top` beside it.
 //!
-//! Whenever no command is applied during a poll, its cursor belongs to exactly the newest state.
+//! If the leader has the newest state throughout a poll, its cursor belongs to exactly that state.
 //! The changes between two such polls must turn the first state's tree into the second one's, and
 //! each must be possible where it stands.
 
@@ -13,6 +13,8 @@ use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
 use super::cluster::{Cluster, Mount};
+use crate::env::sim::marks::LEADS;
+use crate::env::sim::world;
 use crate::monitor::namespace::query;
 use crate::monitor::store::Read;
 use crate::tools::activity;
@@ -77,7 +79,10 @@ impl Watcher {
     }
 
     pub(super) async fn poll(&mut self, cluster: &Cluster, mount: &Mount) {
-        let (top, cursor, before) = (self.top, self.cursor, cluster.newest(query::op_seq).unwrap());
+        // A learner can be ahead of a single voter, which answers from its own state.
+        let leader = cluster.host(&world::get().marks.last(LEADS).unwrap());
+        let before = query::op_seq(&*leader.state.lock().store).unwrap();
+        let (top, cursor) = (self.top, self.cursor);
         let polled = mount.call(move |fs| async move {
             let asking = async {
                 let stored = fs.session.changes(top, cursor).await.ok()?;
