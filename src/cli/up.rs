@@ -9,7 +9,6 @@
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::PathBuf;
-use std::time::Instant;
 
 use anyhow::{anyhow, bail, ensure};
 use rustix::thread::{CapabilitySet, capabilities};
@@ -26,11 +25,11 @@ use crate::host::config::find;
 use crate::host::config::node_dir::{AGENT, NodeDir, make_dir, mount_unit};
 use crate::host::text::path::quoted;
 use crate::host::text::print;
+use crate::node::deadline::{Deadline, READY_TIMEOUT};
 use crate::node::listen::{Stopped, Target};
 use crate::node::prepare::{Prepared, Shape, mistyped, mountpoints, prepare};
 use crate::node::readiness::{
-    self, MONITOR_COUNTS, READY_TIMEOUT, known_outlook, no_majority, role, unseen,
-    wait_until_all_works,
+    self, MONITOR_COUNTS, known_outlook, no_majority, role, unseen, wait_until_all_works,
 };
 use crate::node::{agent, stop, systemd, units};
 use crate::tools::admin::agent_link::AgentLink;
@@ -121,11 +120,16 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let before: Vec<Unit> = dir.running().into_iter().map(|(unit, _)| unit).collect();
     admin::block_on(async {
         let mut supervision = supervise(&dir, arguments, stopped).await?;
+        let deadline = Deadline::new();
         let works = tokio::select! {
-            works = wait_until_all_works(&dir) => works,
+            works = wait_until_all_works(&dir, &deadline) => works,
+            never = deadline.extend_while_monitors_load(&dir) => match never {},
             error = supervision.failed() => Err(error),
-            error = no_majority(&dir), if monitors.lack_majority() => Err(error),
-            asked = asked_to_end() => asked.and_then(|()| Err(anyhow!("it was interrupted"))),
+            error = no_majority(&dir, &deadline), if monitors.lack_majority() => Err(error),
+            asked = asked_to_end() => {
+                print::note("stopping …");
+                asked.and_then(|()| Err(anyhow!("it was interrupted")))
+            }
         };
         let broken: Vec<String> = match works {
             Ok(broken) => broken.into_iter().chain(mistyped(&dir)).collect(),
@@ -350,7 +354,7 @@ fn first_step(dir: &NodeDir, cluster: &find::Cluster) -> anyhow::Result<String> 
 /// Returns a login link if the agent runs the web UI. The UI may be disabled, or the agent may be
 /// from an older release.
 async fn link(dir: &NodeDir) -> anyhow::Result<Option<String>> {
-    let units = readiness::agent(dir, Instant::now()).await?.status().await?;
+    let units = readiness::agent(dir, &Deadline::new()).await?.status().await?;
     match units.iter().any(|unit| role(unit) == Some(Role::Gui)) {
         true => links::get(dir).await.map(Some),
         false => Ok(None),

@@ -12,10 +12,11 @@
 //! | [`mirrors`] | follow the schedule of mirrors |
 //! | [`mount`] | the mount daemon, its keeper, and its replacement during an upgrade |
 //! | `run_*` | run one process from its configuration file |
-//! | [`readiness`], [`upgrade`], [`stop`] | wait for, restart and stop the node's processes |
+//! | [`readiness`], [`deadline`], [`upgrade`], [`stop`] | wait for, restart and stop the node's processes |
 
 pub(crate) mod agent;
 pub(crate) mod create;
+pub(crate) mod deadline;
 pub(crate) mod disks;
 mod domains;
 mod enroll;

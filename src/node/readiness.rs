@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
+use super::deadline::{Deadline, READY_TIMEOUT};
 use super::units;
 use crate::fuse;
 use crate::host::agent::stages::Role;
@@ -16,8 +17,6 @@ use crate::types::{MonitorRole, ServerState};
 use crate::wire::admin::{MonitorStatus, Outlook, Status};
 use crate::wire::agent::{UnitState, UnitStatus};
 
-/// How long the node may take to become ready.
-pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long running servers may take to report their shards before the output says that they have
 /// not.
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,22 +27,26 @@ pub(crate) const MONITOR_COUNTS: [&str; 3] = ["1", "3", "5"];
 
 /// Waits until the agent reports that all units work, and the monitors report that all servers are
 /// up. A cluster survives the loss of some processes, so failed units do not prolong the wait.
-/// Returns a sentence for each failed unit, and for each server that is still starting.
-pub(crate) async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
-    let since = Instant::now();
-    let agent = agent(dir, since).await?;
+/// Returns a sentence for each failed unit, and for each monitor or server that is still starting.
+pub(crate) async fn wait_until_all_works(
+    dir: &NodeDir,
+    deadline: &Deadline,
+) -> anyhow::Result<Vec<String>> {
+    let agent = agent(dir, deadline).await?;
     loop {
+        // The monitors can take seconds to answer, so they are asked before the agent.
+        let overdue = if deadline.has_passed() { Some(ask_status(dir).await) } else { None };
         let mut units = agent.status().await?;
         // The cluster is usable without the janitor and the web UI.
         units.retain(|unit| {
             unit.state != UnitState::Retired
                 && !matches!(role(unit), Some(Role::Janitor | Role::Gui))
         });
-        let is_overdue = since.elapsed() > READY_TIMEOUT;
-        // If the monitors answer, a late server is busy with its own disk.
-        let are_servers_slow = is_overdue && ask_status(dir).await.is_ok();
+        // If the cluster has a leader, a late monitor or server is waiting for its own disk.
         let is_slow = |unit: &UnitStatus| {
-            are_servers_slow && role(unit) == Some(Role::Server) && unit.state != UnitState::Up
+            matches!(overdue, Some(Ok(_)))
+                && matches!(role(unit), Some(Role::Monitor | Role::Server))
+                && unit.state != UnitState::Up
         };
         let (failed, others): (Vec<_>, Vec<_>) =
             units.iter().partition(|unit| has_failed(unit) || is_slow(unit));
@@ -54,9 +57,8 @@ pub(crate) async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<St
                 false => format!("{name} is still starting: see {}", dir.log_file(name).display()),
             })
             .collect();
-        let lost = failed.iter().find(|unit| role(unit) == Some(Role::Monitor));
-        let has_others = others.iter().any(|unit| role(unit) == Some(Role::Monitor));
-        if let Some(lost) = lost.filter(|_| !has_others) {
+        let monitors = || units.iter().filter(|unit| role(unit) == Some(Role::Monitor));
+        if let Some(lost) = monitors().next().filter(|_| monitors().all(has_failed)) {
             bail!("{} does not work: {}", lost.name, lost.trouble);
         }
         let Some(late) = others.iter().find(|unit| unit.state != UnitState::Up) else {
@@ -67,15 +69,16 @@ pub(crate) async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<St
                 (waited, _) => waited.map(|()| broken),
             };
         };
-        if is_overdue {
+        // A monitor may have made progress meanwhile.
+        if let Some(answer) = overdue.filter(|_| deadline.has_passed()) {
             let (name, log) = (&late.name, dir.log_file(&late.name));
             let late = format!(
-                "{name} is not ready after {} s; see {}",
+                "{name} is not ready after {} s without progress; see {}",
                 READY_TIMEOUT.as_secs(),
                 log.display()
             );
             // Servers and mounts are late when the monitors have no leader.
-            let cause = ask_status(dir).await.err().map(|error| format!("{error:#}"));
+            let cause = answer.err().map(|error| format!("{error:#}"));
             bail!("{}", Vec::from_iter(broken.into_iter().chain([late]).chain(cause)).join("; "));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -84,9 +87,9 @@ pub(crate) async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<St
 
 /// Resolves, with the reason, if the remaining monitors start but elect no leader. They may still
 /// be a majority, because the missing ones may have been removed properly.
-pub(crate) async fn no_majority(dir: &NodeDir) -> anyhow::Error {
+pub(crate) async fn no_majority(dir: &NodeDir, deadline: &Deadline) -> anyhow::Error {
     let asked = async {
-        let agent = agent(dir, Instant::now()).await?;
+        let agent = agent(dir, deadline).await?;
         let is_starting = |unit: &UnitStatus| {
             role(unit) == Some(Role::Monitor)
                 && matches!(unit.state, UnitState::Due | UnitState::Starting)
@@ -125,12 +128,12 @@ pub(crate) fn unseen(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
 
 /// Connects to the agent as soon as it answers. If a cluster was off for months, all its
 /// certificates stay expired until its monitor runs.
-pub(crate) async fn agent(dir: &NodeDir, since: Instant) -> anyhow::Result<AgentLink> {
+pub(crate) async fn agent(dir: &NodeDir, deadline: &Deadline) -> anyhow::Result<AgentLink> {
     loop {
         match AgentLink::connect(dir).await {
             Ok(Some(link)) => return Ok(link),
-            Ok(None) if since.elapsed() > READY_TIMEOUT => bail!("the agent does not answer"),
-            Err(error) if since.elapsed() > READY_TIMEOUT => return Err(error),
+            Ok(None) if deadline.has_passed() => bail!("the agent does not answer"),
+            Err(error) if deadline.has_passed() => return Err(error),
             _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }

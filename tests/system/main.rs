@@ -56,6 +56,7 @@ mod restore;
 mod retention;
 mod scans;
 mod seeded;
+mod slow_monitors;
 mod snapshot_readers;
 mod snapshots;
 mod threads;
@@ -96,6 +97,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("threads", threads::TESTS),
     ("upgrade", upgrade::TESTS),
     ("scans", scans::TESTS),
+    ("slow_monitors", slow_monitors::TESTS),
     ("released", released::TESTS),
     ("races", races::TESTS),
     ("mounting", mounting::TESTS),

@@ -61,6 +61,11 @@ pub(crate) fn status(id: impl Display) -> Option<String> {
     Some(String::from_utf8_lossy(&fs::read(dir(id).join("status")).ok()?).into_owned())
 }
 
+/// Returns how many bytes a process has read from files, whether or not they were cached.
+pub(crate) fn bytes_read(id: impl Display) -> Option<u64> {
+    field(&fs::read_to_string(dir(id).join("io")).ok()?, "rchar")?.parse().ok()
+}
+
 /// Returns a value from a file with lines of the form `Name: value`, such as `status` or `io`.
 pub(crate) fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)

@@ -22,7 +22,7 @@ mod spool;
 mod tests;
 
 pub(super) use receive::Receiver;
-pub(crate) use receive::remove_spool;
+pub(crate) use receive::{remove_spool, spooled_bytes};
 pub(super) use send::send;
 use spool::Spool;
 

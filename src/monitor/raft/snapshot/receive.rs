@@ -48,6 +48,11 @@ pub(crate) fn remove_spool(dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Returns how much of a state has arrived in `dir`, or 0 if no transfer is under way.
+pub(crate) fn spooled_bytes(dir: &Path) -> u64 {
+    std::fs::metadata(dir.join(SPOOL)).map_or(0, |file| file.len())
+}
+
 impl Receiver {
     /// Creates a receiver that spools into `dir`, and removes any earlier process's spool file.
     pub(in super::super) fn new(dir: &Path, gauge: Arc<Gauge>) -> io::Result<Self> {
