@@ -1,16 +1,19 @@
 //! Waits until a node's processes work, and explains why they do not.
 
+use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 
-use super::deadline::{Deadline, READY_TIMEOUT};
+use super::deadline::{Deadline, READY_TIMEOUT, Stage};
 use super::units;
 use crate::fuse;
+use crate::host::agent::logs::last_line;
 use crate::host::agent::stages::Role;
 use crate::host::config::address::leads_to;
 use crate::host::config::find;
 use crate::host::config::node_dir::{self, NodeDir, mount_unit};
+use crate::host::text::print;
 use crate::tools::admin::Admin;
 use crate::tools::admin::agent_link::AgentLink;
 use crate::types::{MonitorRole, ServerState};
@@ -54,7 +57,7 @@ pub(crate) async fn wait_until_all_works(
             .iter()
             .map(|unit @ UnitStatus { name, trouble, .. }| match has_failed(unit) {
                 true => format!("{name} does not work, and is being retried: {trouble}"),
-                false => format!("{name} is still starting: see {}", dir.log_file(name).display()),
+                false => format!("{name} is still starting: {}", see_log(dir, name)),
             })
             .collect();
         let monitors = || units.iter().filter(|unit| role(unit) == Some(Role::Monitor));
@@ -66,16 +69,16 @@ pub(crate) async fn wait_until_all_works(
             let servers = servers.map(|unit| unit.name.clone()).collect();
             return match (wait_for_members(dir, servers).await, broken.is_empty()) {
                 (Err(_), false) => bail!("{}", broken.join("; ")),
-                (waited, _) => waited.map(|()| broken),
+                (waited, _) => waited.map(|learner| broken.into_iter().chain(learner).collect()),
             };
         };
         // A monitor may have made progress meanwhile.
         if let Some(answer) = overdue.filter(|_| deadline.has_passed()) {
-            let (name, log) = (&late.name, dir.log_file(&late.name));
             let late = format!(
-                "{name} is not ready after {} s without progress; see {}",
+                "{} is not ready after {} s without progress; {}",
+                late.name,
                 READY_TIMEOUT.as_secs(),
-                log.display()
+                see_log(dir, &late.name)
             );
             // Servers and mounts are late when the monitors have no leader.
             let cause = answer.err().map(|error| format!("{error:#}"));
@@ -83,6 +86,13 @@ pub(crate) async fn wait_until_all_works(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Points to a unit's log, and quotes its last line, which often says what the unit waits for.
+fn see_log(dir: &NodeDir, name: &str) -> String {
+    let log = dir.log_file(name);
+    let last = last_line(&log).map(|line| format!(", which ends with \"{line}\""));
+    format!("see {}{}", log.display(), last.unwrap_or_default())
 }
 
 /// Resolves, with the reason, if the remaining monitors start but elect no leader. They may still
@@ -149,29 +159,36 @@ fn has_failed(unit: &UnitStatus) -> bool {
 }
 
 /// Waits until the monitors report that these servers are up, and that every monitor that should
-/// vote does.
-async fn wait_for_members(dir: &NodeDir, servers: Vec<String>) -> anyhow::Result<()> {
+/// vote does. The cluster works without a learner, so one that stops catching up only yields a
+/// sentence.
+async fn wait_for_members(dir: &NodeDir, servers: Vec<String>) -> anyhow::Result<Option<String>> {
     let cluster = find::configured(&dir.client())?;
-    let since = Instant::now();
+    let (deadline, progress, logs) = (Deadline::new(), print::Status::new(), dir.logs());
     loop {
-        let missing = match missing(dir, &cluster, &servers).await {
-            Ok(None) => return Ok(()),
-            Ok(Some(missing)) => missing,
-            Err(error) => format!("{error:#}"),
+        let outcome = match check_members(dir, &cluster, &servers).await {
+            Ok(None) => return Ok(None),
+            Ok(Some(MonitorStatus { name, lag, .. })) => {
+                deadline.observe(&name, Stage::CatchingUp { lag: Reverse(lag) });
+                let behind = format!("{name} does not vote yet (log entries to apply: {lag})");
+                progress.show(&behind);
+                Ok(Some(format!("{behind}: see {}", logs.display())))
+            }
+            Err(why) => Err(anyhow!("the cluster does not work: {why:#}; see {}", logs.display())),
         };
-        if since.elapsed() > READY_TIMEOUT {
-            bail!("the cluster does not work: {missing}; see {}", dir.logs().display());
+        if deadline.has_passed() {
+            return outcome;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// Describes the first member that is not ready yet, according to the monitors.
-async fn missing(
+/// Fails if a member is not ready yet, according to the monitors. Otherwise it returns the slowest
+/// learner that should vote.
+async fn check_members(
     dir: &NodeDir,
     cluster: &find::Cluster,
     servers: &[String],
-) -> anyhow::Result<Option<String>> {
+) -> anyhow::Result<Option<MonitorStatus>> {
     let status = Admin::connect(cluster).await?.status().await?;
     // Joining machines receive the addresses that the monitors report, so those must be current.
     let here = units::own_monitors(dir)?;
@@ -181,23 +198,23 @@ async fn missing(
             && here.any(|(_, listen)| !leads_to(listen, &monitor.address))
     };
     if let Some(monitor) = status.monitors.iter().find(has_moved) {
-        return Ok(Some(format!("{} is still known by its old address", monitor.name)));
+        bail!("{} is still known by its old address", monitor.name);
     }
     let is_up = |name: &&String| {
         let mut servers = status.servers.iter();
         servers.any(|server| server.name == **name && server.state == ServerState::Up)
     };
     if let Some(name) = servers.iter().find(|name| !is_up(name)) {
-        return Ok(Some(format!("{name} did not register")));
+        bail!("{name} did not register");
     }
     // With an even number of monitors, one remains a learner until another joins.
     let learns = |monitor: &&MonitorStatus| {
         monitor.role == MonitorRole::Learner && monitor.state == ServerState::Up
     };
-    let learner = status.monitors.iter().find(learns);
+    let learner = status.monitors.iter().filter(learns).max_by_key(|monitor| monitor.lag);
     let learner =
         learner.filter(|_| MONITOR_COUNTS.contains(&status.monitors.len().to_string().as_str()));
-    Ok(learner.map(|monitor| format!("{} does not vote yet", monitor.name)))
+    Ok(learner.cloned())
 }
 
 /// Returns the fault tolerance as soon as all servers have reported their shards, which they do at

@@ -21,6 +21,8 @@ use crate::wire::admin::ServerStatus;
 
 /// How long a process may take to exit cleanly. A mount first flushes all its buffered data.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// A monitor handles no signal while it opens its store, and can safely be killed.
+const STARTING_MONITOR_TIMEOUT: Duration = Duration::from_secs(5);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a shutdown waits for the first metadata backup ...
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -140,14 +142,16 @@ fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()>
     let last_words = last_words.map(|waiting| {
         std::thread::spawn(|| waiting.map(|process| process.until_safe(Occasion::Unmount)))
     });
+    let is_starting_monitor = unit.role == Role::Monitor && process.address.is_empty();
+    let timeout = if is_starting_monitor { STARTING_MONITOR_TIMEOUT } else { STOP_TIMEOUT };
     let stopped = process
-        .stop(STOP_TIMEOUT)
+        .stop(timeout)
         .with_context(|| format!("{} (process {}) cannot be stopped", unit.name, process.pid))?;
     if stopped == Stopped::Killed {
         print::note(format_args!(
             "{} did not exit within {} s and was killed; see {}",
             unit.name,
-            STOP_TIMEOUT.as_secs(),
+            timeout.as_secs(),
             dir.log_file(&unit.name).display()
         ));
     }

@@ -1,4 +1,4 @@
-//! Tests of `up` while a monitor opens its store slowly, or not at all.
+//! Tests of `up` while a monitor starts slowly, or not at all.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -8,16 +8,20 @@ use std::time::Duration;
 
 use crate::common::cluster::{Cluster, OKAPIFS, success, text};
 use crate::common::runner::tests;
-use crate::common::tools::with_fake_clock;
+use crate::common::tools::{need, with_fake_clock};
 use crate::common::{stays, wait_for};
 
 tests![
     up_waits_for_a_monitor_that_loads_slowly,
     up_waits_for_a_slow_monitor_to_renew_expired_certificates,
     up_continues_without_one_stuck_monitor_of_three,
+    up_continues_without_a_learner_that_does_not_catch_up,
+    up_gives_up_on_a_stuck_monitor_and_quotes_its_log,
 ];
 
 const SOON: Duration = Duration::from_secs(120);
+/// A learner that lacks this many log entries gets no vote.
+const LAG: u64 = 500;
 /// Longer than `up` waits for a node that makes no progress, including its last request.
 const LOAD_TIME: Duration = Duration::from_secs(65);
 
@@ -63,7 +67,7 @@ fn assert_up_waits(program: Command) {
     stays("the monitor reads", LOAD_TIME, || start.pipe.write_all(&[b' '; 32 << 10]).is_ok());
     let (code, said) = start.release();
     assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("monitor-1 is loading metadata: "), "{said}");
+    assert!(said.contains("monitor-1 is starting: "), "{said}");
     assert_eq!(fs::read_to_string(cluster.mnt().join("file")).expect("read"), "content");
 }
 
@@ -85,5 +89,49 @@ fn up_continues_without_one_stuck_monitor_of_three() {
     let (code, said) = start.release();
     assert_eq!(code, Some(1), "{said}");
     assert!(said.contains("monitor-1 is still starting"), "{said}");
+    cluster.wait_healthy();
+}
+
+fn up_gives_up_on_a_stuck_monitor_and_quotes_its_log() {
+    let cluster = Cluster::supervised(3, 2, 1);
+    let mut start = HeldStart::new(&cluster, Command::new(OKAPIFS));
+    wait_for("`up` ends", SOON, || start.up.try_wait().expect("waited"));
+    let output = start.up.wait_with_output().expect("ended");
+    let said = text(&output);
+    assert_eq!(output.status.code(), Some(1), "{said}");
+    let log = fs::read_to_string(cluster.root().join("logs/monitor-1.log")).expect("read");
+    assert!(said.contains(log.lines().last().expect("a line")), "{said}");
+    assert!(said.contains("monitor-1 did not exit within 5 s and was killed"), "{said}");
+    cluster.up();
+    assert_eq!(fs::read_to_string(cluster.mnt().join("file")).expect("read"), "content");
+}
+
+fn up_continues_without_a_learner_that_does_not_catch_up() {
+    need(&["strace"]);
+    let cluster = Cluster::new(3, 2, 1);
+    cluster.have_done(&["monitor", "add"]);
+    wait_for("the learner runs", SOON, || {
+        (cluster.unit("monitor-2")["state"] == "up").then_some(())
+    });
+    let mut strace = Command::new("strace");
+    strace.args(["-fqq", "-o", "/dev/null", "-e", "inject=fsync,fdatasync:delay_enter=300s", "-p"]);
+    let mut strace =
+        strace.arg(cluster.unit_pid("monitor-2").to_string()).spawn().expect("started");
+    wait_for("the learner is far behind", SOON, || {
+        for _ in 0..100 {
+            let mut file = File::create(cluster.mnt().join("file")).expect("created");
+            file.write_all(b"content").and_then(|()| file.sync_all()).expect("synced");
+        }
+        (cluster.status()["monitors"][1]["lag"].as_u64()? > LAG).then_some(())
+    });
+    // `up` stops processes only if it has started the agent.
+    cluster.kill_agent();
+    let root = cluster.root().display().to_string();
+    let output = cluster.okapifs(&["up", &root, "--detach", "--no-restart", "--monitors", "3"]);
+    strace.kill().and_then(|()| strace.wait()).expect("ended");
+    let said = text(&output);
+    assert_eq!(output.status.code(), Some(1), "{said}");
+    let error = said.lines().find(|line| line.ends_with("all others work"));
+    assert!(error.is_some_and(|line| line.contains("monitor-2 does not vote yet")), "{said}");
     cluster.wait_healthy();
 }

@@ -74,7 +74,7 @@ fn older(log: &Path) -> PathBuf {
 }
 
 /// Returns the last non-empty line of a log, without the `okapifs: ` prefix.
-pub(super) fn last_line(log: &Path) -> Option<String> {
+pub(crate) fn last_line(log: &Path) -> Option<String> {
     [log, &older(log)].into_iter().find_map(|path| {
         let tail = tail(path).ok()?;
         let text = String::from_utf8_lossy(&tail);
