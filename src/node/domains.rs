@@ -20,6 +20,7 @@ use crate::host::config::node_dir::NodeDir;
 use crate::host::config::{ConfigFile, ServerFile};
 use crate::tools::admin::Admin;
 use crate::tools::admin::agent_link::AgentLink;
+use crate::tools::admin::fleet::Fleet;
 use crate::types::ServerState;
 use crate::wire::admin::Status;
 
@@ -57,7 +58,7 @@ async fn unite(dir: &NodeDir) -> anyhow::Result<bool> {
     }
     let domain = match new_server::common_domain(dir)? {
         Some(domain) => domain,
-        None => new_server::free_domain(&status, &node()?.host),
+        None => new_server::free_domain(&Fleet::of(&admin).await?, &node()?.host),
     };
     for name in apart {
         restart_in(dir, &admin, &name, &domain).await?;

@@ -19,6 +19,7 @@ use crate::host::config::address::NodeAddress;
 use crate::host::config::node_dir::{NodeDir, make_dir};
 use crate::host::config::{AgentFile, ClientFile, ConfigFile, ServerFile};
 use crate::host::text::print;
+use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::{Admin, block_on, unexpected};
 use crate::types::TokenRole;
 use crate::types::level::FAST_LEVEL;
@@ -218,9 +219,8 @@ pub(crate) fn save(
 /// Returns the failure domain of a new node: its name, with a number appended if another machine's
 /// servers use that name.
 fn domain(dir: &NodeDir, name: &str) -> String {
-    let status = block_on(async { Admin::of_node(dir).await?.status().await });
-    match status {
-        Ok(status) => new_server::free_domain(&status, name),
+    match block_on(async { Fleet::of(&Admin::of_node(dir).await?).await }) {
+        Ok(fleet) => new_server::free_domain(&fleet, name),
         Err(error) => {
             log::warn!("cannot check whether another machine is called {name}: {error:#}");
             name.to_owned()

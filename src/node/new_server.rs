@@ -20,7 +20,6 @@ use crate::server::Sharers;
 use crate::tools::admin;
 use crate::tools::admin::fleet::Fleet;
 use crate::types::level::FAST_LEVEL;
-use crate::wire::admin::Status;
 use crate::wire::registry::FIRST_MACHINE;
 use crate::wire::trust::{Enrolled, Enrolling, server_name};
 
@@ -80,8 +79,8 @@ fn write(
     credentials::save(&home.join("tls"), &enrolled.authority, issued)?;
     let domain = match domain_beside(dir, &enrolled.name)?.or(known_domain(fleet, &enrolled.name)) {
         Some(domain) => domain,
-        None if fleet.own_id == FIRST_MACHINE => free_domain(&fleet.status, &node()?.host),
-        None => free_domain(&fleet.status, &fleet.own_id),
+        None if fleet.own_id == FIRST_MACHINE => free_domain(fleet, &node()?.host),
+        None => free_domain(fleet, &fleet.own_id),
     };
     let cluster = find::credentials(&dir.client())?.identity().cluster;
     let file = ServerFile::new(cluster, listen, domain, enrolled.monitors.clone());
@@ -193,9 +192,14 @@ pub(super) fn known_domain(fleet: &Fleet, name: &str) -> Option<String> {
 
 /// Returns the host name, with a number appended if another machine uses it as its domain. Many
 /// machines are called `debian`.
-pub(crate) fn free_domain(status: &Status, host: &str) -> String {
-    let taken: BTreeSet<&str> = status.servers.iter().map(|one| one.domain.as_str()).collect();
-    let numbered = (2..).map(|number: u32| format!("{host}-{number}"));
+///
+/// A machine that joins uses its ID as its domain, possibly long before its server registers. So
+/// the IDs of other machines count as taken, and the numbers start at 1: those in IDs start at 2.
+pub(crate) fn free_domain(fleet: &Fleet, host: &str) -> String {
+    let domains = fleet.status.servers.iter().map(|one| one.domain.as_str());
+    let ids = fleet.machines().into_iter().map(|machine| machine.id);
+    let taken: BTreeSet<&str> = domains.chain(ids.filter(|id| *id != fleet.own_id)).collect();
+    let numbered = (1..).map(|number: u32| format!("{host}-{number}"));
     let mut names = std::iter::once(host.to_owned()).chain(numbered);
     names.find(|name| !taken.contains(name.as_str())).expect("numbers do not end")
 }

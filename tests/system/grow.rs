@@ -1,6 +1,7 @@
 //! Tests that grow a single-machine cluster from `okapifs up` by adding hosts with their own
 //! networks.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::Output;
@@ -18,7 +19,11 @@ use crate::common::wait_until;
 /// For what takes some seconds on a machine that has nothing else to do.
 const SLOW: Duration = Duration::from_secs(120);
 
-tests![a_cluster_of_one_machine_gets_others, three_monitors_move_at_once];
+tests![
+    a_cluster_of_one_machine_gets_others,
+    the_first_machine_avoids_the_domain_of_one_that_has_not_started,
+    three_monitors_move_at_once
+];
 
 /// Hosts with a directory each; the first has a mount. All of it ends with this value.
 struct Site {
@@ -61,11 +66,14 @@ impl Site {
         text(&output)
     }
 
-    /// A host joins the first one, and its agent runs. All hosts here have the same name.
+    /// A host joins the first one. All hosts here have the same name.
     fn join(&self, host: usize) {
         let token = self.done(1, &["token", "new", "--role", "node", "--cluster"], &[]);
         let token = token.lines().next().expect("a token").to_owned();
         self.done(host, &["join", &self.net.ip(1), &token, "--dir"], &[]);
+    }
+
+    fn start_agent(&self, host: usize) {
         let log = File::create(self.dir.path().join(format!("host{host}.log"))).expect("made");
         let mut agent = self.net.command(host, OKAPIFS);
         agent.arg("agent").arg(self.home(host)).stderr(log);
@@ -139,8 +147,10 @@ fn a_cluster_of_one_machine_gets_others() {
     site.listen();
     assert_eq!(pids_in(&site.home(1)), pids);
 
-    site.join(2);
-    site.join(3);
+    for host in [2, 3] {
+        site.join(host);
+        site.start_agent(host);
+    }
     wait_until("every machine has a monitor and is one failure domain", SLOW, || {
         let (votes, mut domains) = (site.all("monitors", "role"), site.all("servers", "domain"));
         domains.sort_unstable();
@@ -165,6 +175,21 @@ fn a_cluster_of_one_machine_gets_others() {
     let known = || fs::read_to_string(site.home(1).join("client/okapifs.toml")).expect("read");
     site.done(1, &["up", "--detach"], &[]);
     assert!((1..=3).all(|host| known().contains(&site.net.ip(host))), "{}", known());
+}
+
+fn the_first_machine_avoids_the_domain_of_one_that_has_not_started() {
+    let site = Site::new(3);
+    site.listen();
+    site.join(2);
+    site.join(3);
+    for (host, servers, machines) in [(3, 4, 2), (2, 5, 3)] {
+        site.start_agent(host);
+        wait_until("each running machine is one failure domain", SLOW, || {
+            let domains = site.all("servers", "domain");
+            let counts = (domains.len(), BTreeSet::from_iter(&domains).len());
+            if counts == (servers, machines) { Ok(()) } else { Err(format!("{domains:?}")) }
+        });
+    }
 }
 
 /// An agent that was told where it is, and nobody else: so an interruption may leave it.
