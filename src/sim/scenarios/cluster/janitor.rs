@@ -10,9 +10,11 @@ use anyhow::ensure;
 use tokio::time::sleep;
 
 use super::files::{Files, content};
-use super::{MIB, server, wait_for_status};
+use super::{MIB, server, wait_for_status, wait_until_all_vote};
 use crate::client::Fs;
 use crate::client::fs::SetAttr;
+use crate::env::sim::marks::LEADS;
+use crate::env::sim::world;
 use crate::monitor::namespace::query;
 use crate::sim::checker::Checker;
 use crate::sim::checks::{check_at_rest, eventually};
@@ -20,6 +22,7 @@ use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
 use crate::tools::admin::extents;
+use crate::types::timing::DOWN_TIMEOUT;
 use crate::types::{Ino, Limit, ServerState, StripeId, VolumeChanges};
 use crate::wire::admin::Request;
 
@@ -48,6 +51,35 @@ fn data_written_during_an_outage_is_widened() {
         reader.assert_filled("large", LARGE).await;
         reader.assert_tree("tree").await;
         check_at_rest(cluster).await;
+    });
+}
+
+#[test]
+fn an_election_during_an_outage_rewrites_only_what_needs_it() {
+    scenario(Shape { monitors: 3, is_encrypted: true, ..Shape::SMALL }, async |cluster| {
+        wait_until_all_vote(cluster).await;
+        cluster.admin.change(Request::SetHistory { directory: Ino::ROOT, days: 0 }).await.unwrap();
+        let files = Files::on(cluster, 1);
+        let stripes =
+            || cluster.newest(|state| query::live_stripes(state, StripeId(0), 9)).unwrap();
+        let outage = async {
+            files.fill("narrow", MIB).await;
+            has_width(cluster, "narrow", "1+1").await.unwrap();
+            let (before, leader) = (stripes(), world::get().marks.last(LEADS).unwrap());
+            Fault::new(Kind::Kill, &[&leader]).during(cluster, sleep(DOWN_TIMEOUT)).await;
+            assert_eq!(stripes(), before);
+
+            // The dead server does not hold up other work.
+            let ino = files.stat("narrow").await.unwrap().ino;
+            let changes = SetAttr { size: Some(100_000), ..SetAttr::default() };
+            files.call(move |fs| async move { fs.setattr(ino, changes).await }).await.unwrap();
+            eventually(Checker::Liveness, async || {
+                ensure!(stripes() != before, "the worn stripe is not compacted");
+                Ok(())
+            })
+            .await;
+        };
+        Fault::new(Kind::Kill, &["server-3"]).during(cluster, outage).await;
     });
 }
 

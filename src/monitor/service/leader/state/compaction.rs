@@ -205,7 +205,8 @@ impl Compaction {
         }
     }
 
-    fn note(&mut self, now: Duration, latest: OpSeq) {
+    /// Records the latest action, so that later searches can tell which data is idle.
+    pub(crate) fn note(&mut self, now: Duration, latest: OpSeq) {
         self.moments.push_back((now, latest));
         // Keep the newest sample that is old enough.
         let quiet_time = knob(QUIET_TIME, Duration::from_secs(1));

@@ -58,6 +58,12 @@ impl State {
         if caller.is_closed() {
             return Vec::new();
         }
+        // Counting a dead server would rewrite narrow stripes in vain, and leaving out a live one
+        // would make wide stripes narrow.
+        if self.servers.assumes_any_up() {
+            self.compaction.note(now, latest);
+            return Vec::new();
+        }
         let widths = widths(self.servers.volumes(), &self.servers.domains_with_room());
         let conditions = Conditions { widths, cramped: self.servers.cramped_volumes() };
         self.compaction.begin(caller.id(), now, latest, conditions)

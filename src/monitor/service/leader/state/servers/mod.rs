@@ -598,6 +598,11 @@ impl Servers {
         self.servers.get(&id).is_some_and(|server| server.contact != Contact::Unheard)
     }
 
+    /// Returns true if new data may go to a server that is only assumed to be up.
+    pub(crate) fn assumes_any_up(&self) -> bool {
+        self.servers.values().any(|server| server.is_assumed_up() && server.entry.takes_data())
+    }
+
     pub(crate) fn usage(&self, id: ServerId) -> Usage {
         self.servers.get(&id).map(|server| server.usage).unwrap_or_default()
     }
@@ -769,6 +774,14 @@ impl Server {
     /// Returns true if its last heartbeat reported a scan in progress.
     fn is_scanning(&self) -> bool {
         self.trouble.as_deref().and_then(ScanProgress::from_trouble).is_some()
+    }
+
+    /// Returns true if the server counts as up only because this leader is new. That ends with its
+    /// first heartbeat, or after [`SUSPECT_TIMEOUT`].
+    fn is_assumed_up(&self) -> bool {
+        self.entry.state == ServerState::Up
+            && self.contact == Contact::Unheard
+            && self.inventory.cause() == Some(Cause::NewLeader)
     }
 
     fn is_up_and_heard(&self) -> bool {
