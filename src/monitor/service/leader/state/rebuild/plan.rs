@@ -371,10 +371,11 @@ impl Plan {
         let is_expected = |host: &Host| {
             host.entry.class.is_main() && !self.absences.leaving.contains(&host.entry.id)
         };
+        let is_up = |host: &Host| host.entry.state == ServerState::Up && !host.is_assumed_up;
         let is_calm = self.is_calm
             && self.crowds.is_calm()
             && self.orders.values().all(|order| order.purpose == Purpose::Descent)
-            && !hosts.iter().any(|host| host.entry.state != ServerState::Up && is_expected(host));
+            && hosts.iter().all(|host| is_up(host) || !is_expected(host));
         let was_on = self.balance.is_on();
         if is_calm && self.balance.begin(hosts, now) {
             if !was_on {

@@ -31,7 +31,14 @@ pub(super) fn entry(id: u64, domain: u64) -> ServerEntry {
 
 fn host(id: u64, domain: u64) -> Host {
     let usage = Usage { used_bytes: 0, capacity_bytes: 1 << 40 };
-    Host { entry: entry(id, domain), takes_data: true, deletes: true, is_missed: false, usage }
+    Host {
+        entry: entry(id, domain),
+        takes_data: true,
+        deletes: true,
+        is_missed: false,
+        is_assumed_up: false,
+        usage,
+    }
 }
 
 /// Returns a 2+1 stripe on servers 1, 2 and 3, whose shard on server 2 is missing.

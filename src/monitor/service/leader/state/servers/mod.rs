@@ -91,6 +91,9 @@ pub(crate) struct Host {
     pub(crate) deletes: bool,
     /// True if the server is down unexpectedly.
     pub(crate) is_missed: bool,
+    /// True if a new leader has yet to hear from the server. `usage` then dates from the server's
+    /// registration, which may be months ago.
+    pub(crate) is_assumed_up: bool,
     pub(crate) usage: Usage,
 }
 
@@ -349,6 +352,7 @@ impl Servers {
             takes_data: server.takes_data(),
             deletes: server.may_be_deleting(),
             is_missed: server.entry.state == ServerState::Down && !server.is_excused(),
+            is_assumed_up: server.is_assumed_up(),
             usage: server.usage,
         };
         self.servers.values().map(host).collect()

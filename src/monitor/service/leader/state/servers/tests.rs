@@ -93,6 +93,17 @@ fn a_server_reported_as_lost_is_given_up_without_waiting() {
 }
 
 #[test]
+fn a_server_is_assumed_up_until_it_reports_or_stays_silent() {
+    let assumed = |servers: &Servers| (servers.assumes_any_up(), servers.hosts()[0].is_assumed_up);
+    let [mut heard, mut silent, mut restarted] = [(); 3].map(|()| one_server());
+    assert_eq!(assumed(&heard), (true, true));
+    heard.says_deletes(ONE, true);
+    silent.tick(at(6));
+    restarted.registered(ONE, &record(Epoch(2)), at(1));
+    assert_eq!([&heard, &silent, &restarted].map(assumed), [(false, false); 3]);
+}
+
+#[test]
 fn a_server_in_maintenance_is_not_counted_on() {
     let mut servers = one_server();
     assert_eq!(servers.not_counted_on(), BTreeSet::new());

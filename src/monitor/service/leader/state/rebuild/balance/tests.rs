@@ -43,6 +43,7 @@ impl World {
             takes_data: true,
             deletes: true,
             is_missed: false,
+            is_assumed_up: false,
             usage: Usage { used_bytes: 0, capacity_bytes: shards * SHARD },
         };
         Self {
@@ -192,6 +193,21 @@ fn an_interrupted_rebalance_is_finished() {
     world.losses += 1;
     world.settle();
     assert!(world.spread() <= 2 * NEAR, "{}", world.spread());
+}
+
+#[test]
+fn a_new_leader_does_not_rebalance_by_outdated_usage() {
+    let mut world = World::new((1..=4).map(|domain| (domain, 1000)));
+    world.fill(&SeededRandom::new(1), &[1, 2, 3, 4].map(ServerId), 3);
+    // This server was empty when it last registered, and its first heartbeat is late.
+    let heard = world.hosts[0].clone();
+    (world.hosts[0].is_assumed_up, world.hosts[0].usage.used_bytes) = (true, 0);
+    for _ in 0..5 {
+        world.step(Duration::from_millis(200));
+    }
+    world.hosts[0] = heard;
+    world.settle();
+    assert_eq!(world.moved.len(), 0);
 }
 
 #[test]
