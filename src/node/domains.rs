@@ -56,6 +56,10 @@ async fn unite(dir: &NodeDir) -> anyhow::Result<bool> {
     if !may_be_one(&status, &here) || !leaves_room(&admin, &main).await? {
         return Ok(false);
     }
+    // A new leader shows a dead server as up at first, so the earlier status may be wrong.
+    if !may_be_one(&admin.status().await?, &here) {
+        return Ok(false);
+    }
     let domain = match new_server::common_domain(dir)? {
         Some(domain) => domain,
         None => new_server::free_domain(&Fleet::of(&admin).await?, &node()?.host),
@@ -81,11 +85,14 @@ fn may_be_one(status: &Status, here: &[String]) -> bool {
     is_up && has_others && status.stripes.at_risk == 0
 }
 
-/// Returns true if every writable volume would stay writable with only one server on this machine.
+/// Returns true if all servers that are up have reported to the leader, and every writable volume
+/// would stay writable with only one server on this machine.
 async fn leaves_room(admin: &Admin, here: &[String]) -> anyhow::Result<bool> {
     let (now, then) =
         (admin.losses(&[]).await?, admin.losses(here.get(1..).unwrap_or_default()).await?);
-    Ok(then.volumes_waiting == now.volumes_waiting && then.volumes_full == now.volumes_full)
+    Ok(then.unsure.is_empty()
+        && then.volumes_waiting == now.volumes_waiting
+        && then.volumes_full == now.volumes_full)
 }
 
 /// Restarts a server in a new domain. Returns once it is back and no stripe is at risk, so that the

@@ -14,7 +14,7 @@ use crate::common::cluster::{OKAPIFS, need_fuse, pids_in, print_logs, text};
 use crate::common::daemons::{abort_mounts_in, kill_all};
 use crate::common::net::Net;
 use crate::common::runner::{runs_in, tests};
-use crate::common::wait_until;
+use crate::common::{stays, wait_until};
 
 /// For what takes some seconds on a machine that has nothing else to do.
 const SLOW: Duration = Duration::from_secs(120);
@@ -22,6 +22,7 @@ const SLOW: Duration = Duration::from_secs(120);
 tests![
     a_cluster_of_one_machine_gets_others,
     the_first_machine_avoids_the_domain_of_one_that_has_not_started,
+    no_server_is_restarted_for_a_merge_while_another_is_dead,
     three_monitors_move_at_once
 ];
 
@@ -67,10 +68,10 @@ impl Site {
     }
 
     /// A host joins the first one. All hosts here have the same name.
-    fn join(&self, host: usize) {
+    fn join(&self, host: usize, flags: &[&str]) {
         let token = self.done(1, &["token", "new", "--role", "node", "--cluster"], &[]);
         let token = token.lines().next().expect("a token").to_owned();
-        self.done(host, &["join", &self.net.ip(1), &token, "--dir"], &[]);
+        self.done(host, &["join", &self.net.ip(1), &token, "--dir"], flags);
     }
 
     fn start_agent(&self, host: usize) {
@@ -96,6 +97,14 @@ impl Site {
     /// The first host becomes one that others reach.
     fn listen(&self) -> String {
         self.done(1, &["up", "--detach", "--listen", &self.net.ip(1)], &[])
+    }
+
+    fn wait_for_domains(&self, servers: usize, domains: usize) {
+        wait_until(&format!("{servers} servers are in {domains} failure domains"), SLOW, || {
+            let all = self.all("servers", "domain");
+            let counts = (all.len(), BTreeSet::from_iter(&all).len());
+            if counts == (servers, domains) { Ok(()) } else { Err(format!("{all:?}")) }
+        });
     }
 
     fn assert_reachable(&self) {
@@ -148,7 +157,7 @@ fn a_cluster_of_one_machine_gets_others() {
     assert_eq!(pids_in(&site.home(1)), pids);
 
     for host in [2, 3] {
-        site.join(host);
+        site.join(host, &[]);
         site.start_agent(host);
     }
     wait_until("every machine has a monitor and is one failure domain", SLOW, || {
@@ -180,16 +189,38 @@ fn a_cluster_of_one_machine_gets_others() {
 fn the_first_machine_avoids_the_domain_of_one_that_has_not_started() {
     let site = Site::new(3);
     site.listen();
-    site.join(2);
-    site.join(3);
+    site.join(2, &[]);
+    site.join(3, &[]);
     for (host, servers, machines) in [(3, 4, 2), (2, 5, 3)] {
         site.start_agent(host);
-        wait_until("each running machine is one failure domain", SLOW, || {
-            let domains = site.all("servers", "domain");
-            let counts = (domains.len(), BTreeSet::from_iter(&domains).len());
-            if counts == (servers, machines) { Ok(()) } else { Err(format!("{domains:?}")) }
-        });
+        site.wait_for_domains(servers, machines);
     }
+}
+
+fn no_server_is_restarted_for_a_merge_while_another_is_dead() {
+    let site = Site::new(3);
+    site.listen();
+    for host in [2, 3] {
+        site.join(host, &["--no-monitor"]);
+        site.start_agent(host);
+    }
+    site.wait_for_domains(5, 3);
+
+    // The first machine was switched off before its last server was merged. It returns with a new
+    // leader, which assumes that the third machine is up.
+    site.done(1, &["down"], &[]);
+    kill_all(|| pids_in(&site.home(3)));
+    let file = site.home(1).join("server-3/server.toml");
+    let read = || fs::read_to_string(&file).expect("read").parse::<toml::Table>().expect("TOML");
+    let mut config = read();
+    config["domain"] = "server-3".into();
+    fs::write(&file, config.to_string()).expect("written");
+    site.start_agent(1);
+    site.wait_for_domains(5, 4);
+    stays("the merge waits", Duration::from_secs(15), || read()["domain"] == config["domain"]);
+
+    site.start_agent(3);
+    site.wait_for_domains(5, 3);
 }
 
 /// An agent that was told where it is, and nobody else: so an interruption may leave it.
