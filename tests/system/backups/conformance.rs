@@ -1,7 +1,8 @@
 //! Checks the same rules on every filesystem that can be mounted here: a mirror keeps or names
 //! everything, shows no user more than the source, and never harms the last good copy.
 //!
-//! `OKAPIFS_FILESYSTEMS=nfs4,smb` selects some of them, and `OKAPIFS_SEED` another story.
+//! Without `--long`, only [`TYPICAL`] ones are checked. `OKAPIFS_FILESYSTEMS=nfs4,smb` selects
+//! others, and `OKAPIFS_SEED` another story.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -20,6 +21,8 @@ use crate::common::mounts::shell;
 use crate::common::runner::long;
 use crate::common::tools::need;
 
+/// A filesystem that keeps everything, one that keeps almost nothing, and a remote one.
+const TYPICAL: [&str; 3] = ["ext4", "exfat-fuse", "sshfs"];
 const ONE_OF_EVERYTHING: &str = "set -e; echo 1 > owned; chown 5:6 owned; chmod 4750 owned
     echo 2 > acl; chmod 600 acl; setfacl -m u:5:rw acl; echo 3 > noted; setfattr -n user.note -v x noted
     echo 4 > linked; ln linked link; ln -s noted soft; chown -h 5 soft; touch -hd 2001-01-01 soft
@@ -51,7 +54,7 @@ pub(super) fn mirrors_keep_their_rules_on_every_filesystem() {
     let (kinds, skipped): (Vec<&Filesystem>, Vec<_>) =
         FILESYSTEMS.iter().partition(|kind| match &chosen {
             Some(chosen) => chosen.split(',').any(|name| name == kind.name),
-            None => kind.is_available(),
+            None => (long() || TYPICAL.contains(&kind.name)) && kind.is_available(),
         });
     let skipped = Vec::from_iter(skipped.iter().map(|kind| kind.name));
     writeln!(std::io::stderr(), "mirrors are not tested on {skipped:?}").expect("printed");
