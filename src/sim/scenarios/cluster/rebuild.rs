@@ -75,6 +75,39 @@ fn status_names_a_server_whose_rebuilds_keep_failing() {
 }
 
 #[test]
+fn an_election_does_not_report_an_interrupted_rebalancing_as_finished() {
+    let shape = Shape { spare_servers: 1, has_janitor: false, ..Shape::SMALL };
+    scenario(shape, async |cluster| {
+        for name in ["server-1", "server-2", "server-3", "server-4"] {
+            configure(cluster, name, |file| file.capacity_bytes = Some(32 << 20)).await;
+        }
+        for number in 0..20 {
+            Files::on(cluster, 1).fill(&number.to_string(), MIB / 2).await;
+        }
+        let is_logged = async |kind| {
+            let events = cluster.admin.events(0).await.unwrap();
+            events.iter().any(|event| event.kind == kind)
+        };
+        let wait_for_event = async |kind| {
+            eventually(Checker::Liveness, async || {
+                ensure!(is_logged(kind).await, "the log lacks {kind:?}");
+                Ok(())
+            })
+            .await;
+        };
+        cluster.host("server-4").end_outage();
+        wait_for_event(EventKind::Rebalancing).await;
+        let outage = async {
+            Fault::new(Kind::Kill, &["monitor-1"]).during(cluster, async {}).await;
+            sleep(Duration::from_secs(10)).await;
+            assert!(!is_logged(EventKind::Rebalanced).await);
+        };
+        Fault::new(Kind::Kill, &["server-4"]).during(cluster, outage).await;
+        wait_for_event(EventKind::Rebalanced).await;
+    });
+}
+
+#[test]
 fn data_is_rebalanced_to_a_new_server_and_follows_weights() {
     const CAPACITY: u64 = 32 << 20;
     scenario(Shape { servers: 4, spare_servers: 1, ..Shape::SMALL }, async |cluster| {

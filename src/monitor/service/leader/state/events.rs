@@ -97,6 +97,11 @@ impl EventLog {
         event_log
     }
 
+    /// Returns true if the log shows the start of a rebalancing, but not its end.
+    pub(crate) fn shows_rebalancing(&self) -> bool {
+        self.told.values().any(|kind| *kind == EventKind::Rebalancing)
+    }
+
     /// Queues an event to be written.
     pub(crate) fn note(&mut self, kind: EventKind, subject: &str, text: String) {
         self.waiting.entry(kind).or_default().insert(subject.to_owned(), text);

@@ -124,6 +124,7 @@ impl State {
         for (ino, holder) in locks::delegations(store)? {
             last_lockers.locked(ino, holder);
         }
+        let event_log = EventLog::recover(&query::events(store, 0)?);
         Ok(Self {
             sessions,
             pins: Pins::default(),
@@ -137,7 +138,7 @@ impl State {
             grant_queues: GrantQueues::default(),
             servers,
             room: None,
-            rebuild: Plan::default(),
+            rebuild: Plan::recover(event_log.shows_rebalancing()),
             walks: Walks::default(),
             replacements: Replacements::default(),
             agents: Agents::new(now),
@@ -145,7 +146,7 @@ impl State {
             deletions: Deletions::default(),
             compaction: Compaction::default(),
             snapshot_reads: SnapshotReads::new(now),
-            event_log: EventLog::recover(&query::events(store, 0)?),
+            event_log,
             loads: Loads::default(),
             callers: HashMap::new(),
             last_called: HashMap::new(),

@@ -49,6 +49,10 @@ struct Level {
 }
 
 impl Balance {
+    pub(crate) fn recover(is_unfinished: bool) -> Self {
+        Self { is_unfinished, ..Self::default() }
+    }
+
     /// Begins a round from the servers' current usage. Returns true if shards should move.
     pub(crate) fn begin(&mut self, hosts: &[Host], now: Duration) -> bool {
         // A server that deletes nothing never gets emptier, and would be chosen as a source
@@ -82,6 +86,10 @@ impl Balance {
     /// Returns true if shards should be moved.
     pub(crate) fn is_on(&self) -> bool {
         self.is_on
+    }
+
+    pub(crate) fn is_unfinished(&self) -> bool {
+        self.is_unfinished
     }
 
     /// Returns the servers that should give up shards. If all levels are close, there are none, and

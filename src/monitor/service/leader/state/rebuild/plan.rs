@@ -36,6 +36,7 @@ use super::{BYTES_EACH, LOOKED_AT_MAX, ORDERS_EACH, has_space_to_rebuild};
 use crate::monitor::namespace::command::ShardMove;
 use crate::monitor::namespace::query::{Absences, Impaired, Walk};
 use crate::monitor::service::leader::state::servers::Host;
+use crate::types::timing::HEARTBEAT_INTERVAL;
 use crate::types::{ServerEntry, ServerId, ServerState, StripeId, StripeRecord};
 use crate::wire::admin::BalanceStatus;
 use crate::wire::servers::Restore;
@@ -212,6 +213,11 @@ pub(crate) struct Progress {
 }
 
 impl Plan {
+    /// Returns a new leader's plan, which continues the rebalancing that its predecessor began.
+    pub(crate) fn recover(was_balancing: bool) -> Self {
+        Self { balance: Balance::recover(was_balancing), ..Self::default() }
+    }
+
     /// Returns true if [`Self::next`] would begin a pass, and so ask for the absences.
     pub(crate) fn begins_pass(&self, now: Duration, hosts: &[Host], losses: u64) -> bool {
         let is_more = self.losses != Some(losses);
@@ -385,7 +391,9 @@ impl Plan {
             return;
         }
         // Schedule another pass: orders may fail, and shards without a destination may get one.
-        self.pass = Pass::Over { next: now + PASS_INTERVAL };
+        let awaits_heartbeat = hosts.iter().any(|host| host.is_assumed_up);
+        let pause = if awaits_heartbeat { HEARTBEAT_INTERVAL } else { PASS_INTERVAL };
+        self.pass = Pass::Over { next: now + pause };
     }
 
     /// Orders the rebuild of a shard that is missing or must leave its server. Returns the move, if
@@ -720,9 +728,9 @@ impl Plan {
         self.crowds.are_known()
     }
 
-    /// Returns true while shards are being moved from fuller servers to emptier ones.
+    /// Returns true from the start of rebalancing to its end, even during an interruption.
     pub(crate) fn is_balancing(&self) -> bool {
-        self.balance.is_on()
+        self.balance.is_unfinished()
     }
 
     /// Returns the progress of rebalancing, or `None` if there is nothing to do.
@@ -730,7 +738,7 @@ impl Plan {
         let (count, bytes) = self.ordered(|order| order.purpose == Purpose::Balance);
         let bytes_left = bytes + self.balance.bytes_left();
         let bytes_per_second = self.evened.pace(now);
-        (count > 0 || self.is_balancing()).then(|| BalanceStatus {
+        (count > 0 || self.balance.is_on()).then(|| BalanceStatus {
             bytes_left,
             bytes_done: self.evened.bytes,
             bytes_per_second,

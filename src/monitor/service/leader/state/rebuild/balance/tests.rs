@@ -196,6 +196,24 @@ fn an_interrupted_rebalance_is_finished() {
 }
 
 #[test]
+fn a_new_leader_continues_rebalancing_once_all_servers_have_reported() {
+    let mut world = World::new((1..=4).map(|domain| (domain, 1000)));
+    for _ in 0..80 {
+        world.write(&[1, 2, 3].map(ServerId));
+    }
+    assert!(world.spread() < UNEVEN);
+    world.plan = Plan::recover(true);
+    for is_assumed_up in [true, false] {
+        assert!(world.plan.is_balancing());
+        world.hosts[0].is_assumed_up = is_assumed_up;
+        let moved: usize = (0..15).map(|_| world.step(Duration::from_millis(200))).sum();
+        assert_eq!(moved == 0, is_assumed_up);
+    }
+    world.settle();
+    assert!(world.spread() <= 2 * NEAR, "{}", world.spread());
+}
+
+#[test]
 fn a_new_leader_does_not_rebalance_by_outdated_usage() {
     let mut world = World::new((1..=4).map(|domain| (domain, 1000)));
     world.fill(&SeededRandom::new(1), &[1, 2, 3, 4].map(ServerId), 3);
