@@ -140,6 +140,8 @@ impl Fs {
         let (session, files) = (Arc::clone(&self.session), Arc::clone(&self.files));
         let (locks, told) = (Arc::clone(&self.locks), Arc::clone(&self.session));
         link.when_attached(Box::new(move |opened| told.learn_settings(opened)));
+        let clearing = Arc::clone(&self.session);
+        link.watch_progress(Box::new(move || (clearing.id(), clearing.leases.kernel_progress())));
         link.attach_with(Box::new(move || {
             locks.waits.say_again();
             session.doubt_keys();

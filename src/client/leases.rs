@@ -56,6 +56,11 @@ pub trait Kernel: Send + Sync {
         std::future::ready(Vec::new()).boxed()
     }
 
+    /// Returns a counter that keeps rising while invalidations and evictions make progress.
+    fn progress(&self) -> u64 {
+        0
+    }
+
     /// Reports a file that is being closed to [`Fs::refers`](super::Fs::refers), if the kernel may
     /// go on using it without a handle.
     fn closes(&self, _ino: Ino) {}
@@ -172,6 +177,11 @@ impl Leases {
         if !returns.leases.is_empty() {
             self.returned.notify_one();
         }
+    }
+
+    /// See [`Kernel::progress`].
+    pub(crate) fn kernel_progress(&self) -> u64 {
+        self.kernel.get().map_or(0, |kernel| kernel.progress())
     }
 
     pub(crate) async fn hear_kernel_out(&self) {

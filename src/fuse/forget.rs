@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 use fuser::INodeNo;
 use futures::FutureExt;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use tokio::runtime::Handle as Runtime;
 use tokio::time::timeout;
 
@@ -51,6 +51,9 @@ const TAKEN_UP: Duration = Duration::from_millis(5);
 const JUST_TOLD: Duration = Duration::from_secs(1).saturating_sub(TAKEN_UP);
 /// How often [`release_unused`] runs.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause of [`release_unused`] before each full notification. An overlay can keep millions of
+/// files in use, and checking them all in every interval would occupy a CPU.
+const RELEASE_PAUSE: Duration = Duration::from_millis(200);
 /// The maximum number of inodes in one prune notification.
 const PRUNED_MAX: usize = 4096;
 
@@ -118,6 +121,10 @@ impl Kernel for Caches {
         }
     }
 
+    fn progress(&self) -> u64 {
+        self.mine.upgrade().map_or(0, |mine| mine.invalidation_steps.load(Ordering::Relaxed))
+    }
+
     fn closes(&self, ino: Ino) {
         if let Some(mine) = self.mine.upgrade() {
             mine.fs.refers(ino);
@@ -150,38 +157,50 @@ async fn evict_files(mine: Arc<Shared>) -> Vec<Ino> {
                 .filter(|ino| !ino.is_past()),
         )
     };
-    for files in known().chunks(PRUNED_MAX) {
+    let all = known();
+    let Some(last) = all.last().map(|ino| mine.nodes.node(*ino)) else { return all };
+    for files in all.chunks(PRUNED_MAX) {
         match prune(&mine, files).await {
-            // The kernel reports the files in order.
-            Ok(true) => _ = mine.known.refers_to(mine.nodes.node(files[files.len() - 1]), 0).await,
+            Ok(true) => count_step(&mine),
             // An older kernel cannot tell which files it uses: see docs/reference/compatibility.md.
             Ok(false) => return Vec::new(),
             Err(error) => log::debug!("the kernel's cache was not pruned: {error}"),
         }
     }
-    known()
+    // The kernel reports the files in order. If it keeps the last one, its reports just stop.
+    loop {
+        let before = mine.known.count();
+        if !mine.known.refers_to(last, 0).await || mine.known.count() >= before {
+            return known();
+        }
+        count_step(&mine);
+    }
 }
 
 /// Makes the kernel forget these files, unless something other than a cached name refers to them.
 async fn forget_entirely(mine: Arc<Shared>, closed: Vec<Ino>) {
     let knows = |ino: &Ino| mine.known.knows_file(mine.nodes.node(*ino));
     let known: Vec<Ino> = closed.into_iter().filter(knows).collect();
-    if known.is_empty() {
-        return;
-    }
-    known.iter().for_each(|ino| mine.fs.refers(*ino));
-    // The kernel will not report again an inode that it forgot before the call to `refers`.
-    known.iter().for_each(|ino| mine.release_unless_known(*ino));
-    match prune(&mine, &known).await {
-        Ok(true) => {
-            let nodes = known.iter().map(|ino| mine.nodes.node(*ino));
-            join_all(nodes.map(|node| mine.known.refers_to(node, 0))).await;
+    let mut pruned = Vec::new();
+    for files in known.chunks(PRUNED_MAX) {
+        files.iter().for_each(|ino| mine.fs.refers(*ino));
+        // The kernel will not report again an inode that it forgot before the call to `refers`.
+        files.iter().for_each(|ino| mine.release_unless_known(*ino));
+        match prune(&mine, files).await {
+            Ok(true) => pruned.extend(files.iter().map(|ino| mine.nodes.node(*ino))),
+            // Before Linux 6.18 the names would have to be invalidated instead, which unmounts
+            // anything that is mounted on them.
+            Ok(false) => files.iter().for_each(|ino| mine.fs.forget(*ino)),
+            Err(error) => log::debug!("the kernel's cache was not pruned: {error}"),
         }
-        // Before Linux 6.18 the names would have to be invalidated instead, which unmounts anything
-        // that is mounted on them.
-        Ok(false) => known.iter().for_each(|ino| mine.fs.forget(*ino)),
-        Err(error) => log::debug!("what the kernel refers to is not known: {error}"),
+        count_step(&mine);
     }
+    mine.known.wait_until_forgotten(pruned.into_iter()).await;
+}
+
+/// Advances [`Kernel::progress`].
+fn count_step(mine: &Shared) {
+    mine.invalidation_steps.fetch_add(1, Ordering::Relaxed);
 }
 
 /// Makes the kernel drop its least recently used inodes whenever there are more than the memory
@@ -212,12 +231,18 @@ pub(super) async fn limit_inodes(mine: Weak<Shared>) {
 /// A file is pinned if the kernel was using it when its lease ended. The kernel does not report the
 /// end of that use: it keeps the name cached, even after another mount has removed the file.
 /// Without pruning, the file's space would stay allocated until this machine runs short of memory.
-pub(super) async fn release_unused(mine: Weak<Shared>) {
+pub(super) async fn release_unused(weak: Weak<Shared>) {
     loop {
         tokio::time::sleep(RELEASE_INTERVAL).await;
-        let Some(mine) = mine.upgrade() else { return };
+        let Some(mine) = weak.upgrade() else { return };
         mine.nodes.shrink(|node| mine.known.knows(node));
-        for files in mine.fs.referred().chunks(PRUNED_MAX) {
+        let referred = mine.fs.referred();
+        drop(mine);
+        for files in referred.chunks(PRUNED_MAX) {
+            if files.len() == PRUNED_MAX {
+                tokio::time::sleep(RELEASE_PAUSE).await;
+            }
+            let Some(mine) = weak.upgrade() else { return };
             match prune(&mine, files).await {
                 Ok(true) => {}
                 // On this older kernel, keep only the files that this mount has removed: see
@@ -281,7 +306,10 @@ fn forget_attrs(mine: &Shared, stale: &[Stale]) {
         is_missing && mine.known.surely_knows(node)
     };
     let mut unsure = Vec::from_iter(stale.iter().filter(|stale| has_attr(mine, stale)));
-    unsure.retain(|it| misses(it.ino) || it.attr_for > JUST_TOLD);
+    unsure.retain(|it| {
+        count_step(mine);
+        misses(it.ino) || it.attr_for > JUST_TOLD
+    });
     let begun = Instant::now();
     while !unsure.is_empty() {
         thread::sleep(TAKEN_UP);

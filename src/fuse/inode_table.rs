@@ -279,14 +279,32 @@ impl InodeTable {
     /// Returns true if the kernel still holds more than `lookups` lookups of an inode that it was
     /// asked to forget. Waits up to [`FORGOTTEN_WITHIN`] for the count to fall.
     pub(super) async fn refers_to(&self, node: INodeNo, lookups: u64) -> bool {
-        let refers = wait::until(&self.forgotten, || {
+        timeout(FORGOTTEN_WITHIN, self.when_reference_is_known(node, lookups)).await.unwrap_or(true)
+    }
+
+    /// Waits up to [`FORGOTTEN_WITHIN`] in total for the kernel to forget these inodes.
+    ///
+    /// Joining one timeout for each inode would take quadratic time: tokio lets only 128 timers of
+    /// a task finish in one turn, but all the others are polled too.
+    pub(super) async fn wait_until_forgotten(&self, nodes: impl Iterator<Item = INodeNo>) {
+        let all = async {
+            for node in nodes {
+                self.when_reference_is_known(node, 0).await;
+            }
+        };
+        timeout(FORGOTTEN_WITHIN, all).await.ok();
+    }
+
+    /// Like [`Self::refers_to`], without a timeout.
+    async fn when_reference_is_known(&self, node: INodeNo, lookups: u64) -> bool {
+        wait::until(&self.forgotten, || {
             let found = self.inodes.lock().get(&node).map(|inode| (inode.lookups, inode.names));
             match found.filter(|(known, _)| *known > lookups) {
                 None => Some(false),
                 Some((_, [name, _])) => self.renaming.lock().contains(&name).then_some(true),
             }
-        });
-        timeout(FORGOTTEN_WITHIN, refers).await.unwrap_or(true)
+        })
+        .await
     }
 
     pub(super) fn inherit(&self) {
@@ -499,6 +517,21 @@ mod tests {
         };
         assert!(!tokio::join!(known.refers_to(FILE, 1), forgets).0);
         assert!(!known.refers_to(INodeNo(8), 0).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_inodes_in_use_share_one_timeout() {
+        let known = InodeTable::new(&Journal::default(), LIMIT);
+        let nodes = || (1..5000).map(INodeNo);
+        nodes().for_each(|node| known.looked_up(&bare(node, FileKind::Regular), NameKey(0)));
+        let (begun, mut polls) = (tokio::time::Instant::now(), 0);
+        let mut waiting = std::pin::pin!(known.wait_until_forgotten(nodes()));
+        std::future::poll_fn(|context| {
+            polls += 1;
+            waiting.as_mut().poll(context)
+        })
+        .await;
+        assert_eq!((polls, begun.elapsed()), (2, FORGOTTEN_WITHIN));
     }
 
     #[tokio::test]

@@ -7,6 +7,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::mpsc::{SendError, Sender};
 use std::time::Duration;
 
@@ -58,6 +59,8 @@ pub(super) struct Shared {
     pub directories: Directories,
     /// The inodes that the kernel knows.
     pub known: InodeTable,
+    /// See [`Kernel::progress`](crate::client::Kernel::progress).
+    pub invalidation_steps: AtomicU64,
     /// Held while the client forgets an inode, so that it cannot drop the pin of a new lookup.
     releasing: Mutex<()>,
     /// A listing holds this from building an entry until it has counted the lookup. A recall waits
@@ -143,6 +146,7 @@ impl Shared {
             fs,
             open_files: Mutex::new(OpenFiles::new(journal)),
             directories: Directories::new(numbers, journal),
+            invalidation_steps: AtomicU64::new(0),
             releasing: Mutex::default(),
             listing: RwLock::default(),
             retries: Arc::default(),

@@ -12,6 +12,7 @@ use super::administrator;
 use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::{Cluster, Host, Mount};
+use super::kernel::Eviction;
 use crate::env::disk::{Access, Disk};
 use crate::env::random::Random;
 use crate::env::sim::disk::SimDisk;
@@ -103,6 +104,8 @@ pub(super) enum Kind {
     Crash,
     /// A mount is asked to hand its session over to a new client.
     Handover,
+    /// A mount's connections break, and emptying its cache takes until the fault ends.
+    LargeCache,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -252,6 +255,10 @@ fn fail_in_job(host: &Host) {
     host.machine.hardware.lock().disks.values().for_each(|disk| disk.fail_after(steps()));
 }
 
+fn set_eviction(host: &Host, eviction: Eviction) {
+    host.state.lock().mount.iter().for_each(|mount| mount.kernel().set_eviction(eviction));
+}
+
 fn spoil_cache(disk: &SimDisk) {
     let random = &world::get().disks;
     let Ok(length) = disk.open(HEADS, Access::Cached).and_then(|file| file.length()) else {
@@ -297,6 +304,10 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
         Kind::Pause | Kind::Sleep => processes.iter().for_each(|process| process.pause()),
         Kind::ReadOnly => host.state.lock().may_be_read_only = true,
         Kind::Reset => network.lock().reset(host.machine.ip),
+        Kind::LargeCache => {
+            set_eviction(host, Eviction::Slow);
+            network.lock().reset(host.machine.ip);
+        }
         Kind::Flaky => network.lock().flaky.push(host.machine.ip),
         Kind::SlowDisk => hardware.lock().disk_delay_ms += SLOW_DISK_MS,
         Kind::StalledLog => hardware.lock().log_stalls += 1,
@@ -354,6 +365,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
         Kind::StalledLog => hardware.lock().log_stalls -= 1,
         Kind::BeforeFlush(fault) => Box::pin(heal(host, fault.kind(), struck)).await,
         Kind::SlowScan => hardware.lock().scan_delay -= SLOW_SCAN_STEP,
+        Kind::LargeCache => set_eviction(host, Eviction::Instant),
         Kind::FailedSync => host.restart().await,
         Kind::Crash => host.state.lock().mount.iter().for_each(|it| it.daemon().kill_after(None)),
         Kind::ClockAhead => hardware.lock().clock_ahead = Duration::ZERO,

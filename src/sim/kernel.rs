@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::client::{Fs, Kernel, Stale};
@@ -31,6 +32,18 @@ struct Caches {
     /// The files to which a bind mount or a call in progress refers.
     referred: BTreeSet<Ino>,
     client: Weak<Fs>,
+    eviction: watch::Sender<Eviction>,
+    progress: u64,
+}
+
+/// How the kernel responds when the client asks it to evict all files.
+#[derive(Clone, Copy, PartialEq, Default)]
+pub(super) enum Eviction {
+    #[default]
+    Instant,
+    /// It makes progress, but does not finish.
+    Slow,
+    Stuck,
 }
 
 /// Ends a change, also when its daemon dies.
@@ -56,6 +69,10 @@ impl SimKernel {
     pub(super) fn attach(self: &Arc<Self>, fs: &Arc<Fs>) {
         self.0.lock().client = Arc::downgrade(fs);
         fs.kernel_is(self.clone());
+    }
+
+    pub(super) fn set_eviction(&self, eviction: Eviction) {
+        self.0.lock().eviction.send_replace(eviction);
     }
 
     pub(super) fn set_referred(&self, ino: Ino, is_referred: bool) {
@@ -143,7 +160,19 @@ impl Kernel for SimKernel {
     }
 
     fn evict_files(&self) -> BoxFuture<'static, Vec<Ino>> {
-        std::future::ready(self.0.lock().referred.iter().copied().collect()).boxed()
+        let caches = self.0.lock();
+        let (referred, mut eviction) = (caches.referred.clone(), caches.eviction.subscribe());
+        async move {
+            eviction.wait_for(|it| *it == Eviction::Instant).await.expect("the client owns it");
+            referred.into_iter().collect()
+        }
+        .boxed()
+    }
+
+    fn progress(&self) -> u64 {
+        let caches = &mut *self.0.lock();
+        caches.progress += u64::from(*caches.eviction.borrow() == Eviction::Slow);
+        caches.progress
     }
 
     fn may_lose(&self, _: Vec<Attr>) {}

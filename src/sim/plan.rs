@@ -81,7 +81,7 @@ impl Plan {
         let (servers, mounts) = (u16::from(data + parity) + spares, pick(random, &[2, 3, 4]));
         let is_encrypted = random.below(4) == 0;
         let day = random.below(10);
-        let (has_reader, held_level) = (day >= 8, (day == 9).then(|| pick(random, &[3, 4])));
+        let (has_reader, held_level) = (day >= 8, (day == 9).then(|| pick(random, &[3, 4, 5])));
         let shape = Shape { monitors, servers, mounts, data, parity, is_encrypted, ..Shape::SMALL };
         let mut shape = Shape { has_reader, held_level, ..shape };
         if seed % 3 == 1 && held_level.is_none() {
@@ -144,6 +144,10 @@ impl Plan {
             }
             let all = weather.all("server");
             full_at_the_end = pick(random, &[Vec::new(), about_half(random, &all), all]);
+        }
+        if may_stall && random.below(6) == 0 {
+            let fault = Fault::new(Kind::LargeCache, &[&weather.one("mount")]);
+            faults.push(Timed { fault, ..weather.any_fault(Kind::LargeCache) });
         }
         faults.sort_by_key(|fault| fault.at_ms);
         let observer = (random.below(3) == 0).then(|| weather.one("mount"));

@@ -26,6 +26,9 @@ pub(crate) const KERNEL_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const LEASE: Duration = Duration::from_secs(12);
 /// How long after its last renewal a session is evicted.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
+/// The longest that an unfinished attachment can postpone an eviction. Without a limit, a client
+/// whose attachments always fail near their end would keep its locks forever.
+pub(crate) const POSTPONEMENT_MAX: Duration = Duration::from_secs(120);
 /// The leader refuses the renewals of a client that makes no progress on a recall for this long.
 pub(crate) const RECALL_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -77,9 +80,10 @@ const _: () = {
     // Writers avoid a cut-off server before it refuses their shards.
     assert!(is_well_below(SUSPECT_TIMEOUT, MONITORS_TIMEOUT));
 
-    // A call outlasts the longest recall, and the client gives up before a forwarding monitor.
+    // A call outlasts a recall from a stuck client, and an operation also outlasts a slow
+    // attachment. The client gives up before a forwarding monitor.
     assert!(is_well_below(RECALL_TIMEOUT.saturating_add(SESSION_TIMEOUT), CALL_TIMEOUT));
-    assert!(is_well_below(CALL_TIMEOUT, OPERATION_TIMEOUT));
+    assert!(is_well_below(CALL_TIMEOUT.saturating_add(POSTPONEMENT_MAX), OPERATION_TIMEOUT));
     assert!(is_well_below(OPERATION_TIMEOUT, FORWARD_TIMEOUT));
 };
 

@@ -492,7 +492,8 @@ pub struct Attach {
     pub session: SessionId,
     /// Inodes that are open, with the generation of the latest open; at most [`PINS_MAX`].
     pub pins: Vec<(Ino, u64)>,
-    /// True if more parts follow. Only the last part attaches the session.
+    /// True if more parts follow. Only the last part attaches the session. The others may be empty,
+    /// and postpone its eviction.
     pub more: bool,
 }
 

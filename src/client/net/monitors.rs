@@ -7,7 +7,8 @@
 //! The session is attached to a new leader before any other request is sent, so that the leader
 //! knows which files this client has open. Before that, the client clears its metadata cache,
 //! because a new leader knows nothing of its leases. The same happens when the leader has detached
-//! the session.
+//! the session. Clearing a large cache takes seconds, so meanwhile the link sends empty parts of the
+//! attachment. They postpone the session's eviction, but extend no lease.
 //!
 //! [`crate::env::system::monitors`] chooses the target monitor. This module adds the sequence that
 //! follows a change of target:
@@ -21,6 +22,7 @@
 //!
 //! An outage of the monitors is logged once when it begins and once when it ends.
 
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -34,8 +36,8 @@ use crate::crypto::Credentials;
 use crate::env::system::monitors::{MonitorLinks, Pause, Target};
 use crate::env::system::rpc::{CallError, ConnectError};
 use crate::env::task;
-use crate::types::timing::{CALL_TIMEOUT, OPERATION_TIMEOUT};
-use crate::types::{Incarnation, LeaseStamp, Levels};
+use crate::types::timing::{BUSY_RENEWAL_INTERVAL, CALL_TIMEOUT, OPERATION_TIMEOUT};
+use crate::types::{Incarnation, LeaseStamp, Levels, SessionId};
 use crate::wire;
 use crate::wire::metadata::{Attach, Notice, Refusal, Request, Response, SessionOpened};
 
@@ -46,12 +48,14 @@ const PROMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const EXPIRED_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 type AttachWith = Box<dyn Fn() -> BoxFuture<'static, Vec<Attach>> + Send + Sync>;
+type Progress = Box<dyn Fn() -> (SessionId, u64) + Send + Sync>;
 type Attached = Box<dyn Fn(&SessionOpened) + Send + Sync>;
 
 pub(crate) struct MonitorLink {
     pub(crate) links: MonitorLinks,
     served: watch::Sender<Option<Served>>,
     attach: OnceLock<AttachWith>,
+    progress: OnceLock<Progress>,
     attached: OnceLock<Attached>,
     /// The level of the connection on which a leader last answered. A connection to a monitor that
     /// is still starting may have a higher level.
@@ -88,6 +92,7 @@ impl MonitorLink {
             links,
             served: watch::Sender::new(None),
             attach: OnceLock::new(),
+            progress: OnceLock::new(),
             attached: OnceLock::new(),
             level: AtomicU32::new(level),
             is_muted: watch::Sender::new(false),
@@ -100,6 +105,12 @@ impl MonitorLink {
     /// resolves once they are accurate.
     pub(crate) fn attach_with(&self, attach: AttachWith) {
         assert!(self.attach.set(attach).is_ok(), "it is set once");
+    }
+
+    /// Sets the callback that returns the session, and a counter that rises while the future of
+    /// [`Self::attach_with`] makes progress.
+    pub(crate) fn watch_progress(&self, progress: Progress) {
+        assert!(self.progress.set(progress).is_ok(), "it is set once");
     }
 
     /// Sets the callback that receives a monitor's reply to an attachment.
@@ -175,7 +186,12 @@ impl MonitorLink {
             return true;
         };
         self.when_unmuted().await;
-        let (parts, mut detached) = (attach().await, None);
+        let parts = tokio::select! {
+            biased;
+            parts = attach() => parts,
+            never = self.report_progress(target) => match never {},
+        };
+        let mut detached = None;
         if parts.is_empty() {
             // There is no session.
             return true;
@@ -217,6 +233,27 @@ impl MonitorLink {
                     return false;
                 }
                 Err(_) => return false,
+            }
+        }
+    }
+
+    /// Keeps the session alive for as long as the client makes progress in clearing its cache.
+    async fn report_progress(&self, target: &Target) -> Infallible {
+        let Some(progress) = self.progress.get() else { return std::future::pending().await };
+        let (_, mut reported) = progress();
+        loop {
+            tokio::time::sleep(BUSY_RENEWAL_INTERVAL).await;
+            self.when_unmuted().await;
+            let (session, steps) = progress();
+            if std::mem::replace(&mut reported, steps) == steps {
+                continue;
+            }
+            let empty = Attach { session, pins: Vec::new(), more: true };
+            match attach_all(target, &[empty], None).await {
+                Ok(Response::Refused(Refusal::NoLeader)) => self.links.refused(target),
+                // The real parts will get any other refusal again.
+                Ok(_) => {}
+                Err(_) => self.links.silent(target),
             }
         }
     }

@@ -86,7 +86,9 @@ impl Recovery {
             }
             self.clear_cache().await;
             self.locks.lost(ended);
-            let files = self.files.all();
+            let mut files = self.files.all();
+            // Open files are pinned first, because an overlay can keep millions of others in use.
+            files.sort_by_cached_key(|file| file.state.lock().handles == 0);
             let pins: Vec<Query> =
                 files.iter().filter_map(|file| self.forget(file, ended)).collect();
             self.session.forgotten(ended);

@@ -34,7 +34,13 @@ impl Session {
                 () = is_due => false,
             };
             sent = Instant::now();
-            self.renew().await;
+            let session = self.id();
+            tokio::select! {
+                biased;
+                () = self.renew() => {}
+                // A new session needs renewals while the caches of the old one are being dropped.
+                _ = self.when(|contact| contact.session() != session) => {}
+            }
             task::spawn(Arc::clone(&self).close_stripes());
             if wants_tickets {
                 sleep(TICKETS_INTERVAL).await;

@@ -15,10 +15,12 @@ use crate::monitor::namespace::query;
 use crate::sim::checks::wait_for_newest_level;
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::faults::{Fault, Kind};
+use crate::sim::kernel::Eviction;
 use crate::sim::plan::{DEAD_LEADER_BOUND_MS, DEAD_READER_BOUND_MS};
 use crate::sim::programs::READ_WRITE;
 use crate::sim::run::scenario;
 use crate::types::{Errno, Ino};
+use crate::wire::metadata::Request;
 
 const SHAPE: Shape = Shape { monitors: 3, mounts: 3, ..Shape::SMALL };
 const DEAD_READER_BOUND: Duration = Duration::from_millis(DEAD_READER_BOUND_MS);
@@ -185,6 +187,63 @@ fn a_replayed_removal_waits_for_a_detached_mount() {
         join!(cut.during(cluster, removes), is_detached_meanwhile);
         remover.sync().await.unwrap();
         assert_eq!(writer.stat("dir/file").await, Err(Errno::NotFound));
+    });
+}
+
+#[test]
+fn a_mount_keeps_its_session_while_it_empties_a_large_cache() {
+    scenario(SHAPE, async |cluster| {
+        let [leader, ..] = leader_and_followers(cluster).await;
+        for (killed, bound) in [(&[][..], DEAD_READER_BOUND_MS), (&[leader], DEAD_LEADER_BOUND_MS)]
+        {
+            let (writer, reader) = writer_and_reader(cluster).await;
+            let (session, mut read) = (reader.0.session(), Box::pin(reader.read("file")));
+            let change = async {
+                let waited = timed(writer.write_synced("file", b"new")).await;
+                assert!(waited <= Duration::from_millis(bound), "the write took {waited:?}");
+                assert!(
+                    tokio::time::timeout(40 * SECOND, &mut read).await.is_err(),
+                    "it must wait"
+                );
+            };
+            let kill = Fault::new(Kind::Kill, killed);
+            let failover = kill.during(cluster, change);
+            Fault::new(Kind::LargeCache, &["mount-2"]).during(cluster, failover).await;
+            assert_eq!(read.await.unwrap(), b"new");
+            assert_eq!(reader.0.session(), session);
+        }
+    });
+}
+
+#[test]
+fn a_mount_that_makes_no_progress_in_emptying_its_cache_loses_its_grants() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (writer, stuck) = writer_and_reader(cluster).await;
+        stuck.write("file", b"unsaved").await.unwrap();
+        stuck.0.kernel().set_eviction(Eviction::Stuck);
+        let write = timed(writer.write_synced("file", b"new"));
+        let waited = Fault::new(Kind::Reset, &["mount-2"]).during(cluster, write).await;
+        assert!((12 * SECOND..16 * SECOND).contains(&waited), "the write took {waited:?}");
+        stuck.0.kernel().set_eviction(Eviction::Instant);
+        assert_eq!(stuck.read("file").await.unwrap(), b"new");
+    });
+}
+
+#[test]
+fn a_new_session_is_renewed_while_the_cache_of_the_old_one_is_emptied() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (_, reader) = writer_and_reader(cluster).await;
+        let old = reader.0.session();
+        reader.0.kernel().set_eviction(Eviction::Slow);
+        let close = Request::CloseSession(old);
+        reader.0.call(|fs| async move { fs.session.tell(&close).await }).await;
+        sleep(5 * SECOND).await;
+        let new = reader.0.session();
+        assert_ne!(new, old);
+        sleep(20 * SECOND).await;
+        reader.0.kernel().set_eviction(Eviction::Instant);
+        assert_eq!(reader.read("file").await.unwrap(), b"old");
+        assert_eq!(reader.0.session(), new);
     });
 }
 

@@ -77,8 +77,13 @@ impl Leadership {
             return Err(Refusal::Malformed(format!("more than {PINS_MAX} pins at a time")));
         }
         self.check_open(caller, session).await?;
+        // At a lower level the session cannot be detached, so all changes would wait for it.
+        let may_postpone = more && query::level(&*self.store)? >= SHORT_TERM_LEVEL;
         {
             let mut state = self.state.lock();
+            if may_postpone {
+                state.sessions.postpone_eviction(session, self.clock.monotonic());
+            }
             let detached = state.sessions.detached().get(&session).copied();
             if let Some(stamp) = detached.filter(|stamp| Some(*stamp) != answers) {
                 return Err(Refusal::Detached(stamp));

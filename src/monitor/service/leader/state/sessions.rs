@@ -22,6 +22,9 @@
 //! Its 3 s count from the last moment at which an earlier leader can have extended a lease, or from
 //! the start of this leadership if that moment is unknown.
 //!
+//! A client cannot renew until it has emptied its cache and attached. Its reports of progress
+//! postpone only its eviction, so they delay neither the grace period nor a detachment.
+//!
 //! ```text
 //!    a new leader ──▶ awaited ──── attach ────▶ attached
 //!                        │ 3 s                   │    ▲
@@ -33,7 +36,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::types::timing::{RECALL_TIMEOUT, SESSION_TIMEOUT, SHARED_TIMEOUT};
+use crate::types::timing::{POSTPONEMENT_MAX, RECALL_TIMEOUT, SESSION_TIMEOUT, SHARED_TIMEOUT};
 use crate::types::{Ino, LeaseStamp, SessionId};
 
 /// A new leader gives live mounts at least this long to attach, even if all leases have lapsed.
@@ -66,6 +69,8 @@ pub(crate) enum Renewal {
 struct Live {
     /// When the session's lease was last extended.
     renewed: Duration,
+    /// The time from that extension to the latest progress of an unfinished attachment.
+    postponement: Duration,
     /// When it last renewed or asked for a grant, successfully or not.
     heard: Duration,
     progressed: Duration,
@@ -143,8 +148,15 @@ impl Sessions {
         for recall in live.recalled.values_mut() {
             (recall.told_grant, recall.told_lease, recall.told_locks) = (None, None, None);
         }
-        (live.renewed, live.heard) = (now, now);
+        live.extend(now);
         true
+    }
+
+    /// Records that a session has made progress with an attachment.
+    pub(crate) fn postpone_eviction(&mut self, id: SessionId, now: Duration) {
+        if let Some(live) = self.live.get_mut(&id) {
+            live.postponement = now.saturating_sub(live.renewed).min(POSTPONEMENT_MAX);
+        }
     }
 
     /// Returns the earliest time at which a session can be detached, if a change is waiting for
@@ -208,7 +220,7 @@ impl Sessions {
         match self.live.get_mut(&id) {
             Some(live) if live.is_stuck(now) && !is_excused => Renewal::Withheld,
             Some(live) => {
-                live.renewed = now;
+                live.extend(now);
                 Renewal::Prolonged
             }
             None => Renewal::Gone,
@@ -304,7 +316,7 @@ impl Sessions {
 
     /// Returns the time until a session ends unless it is renewed.
     pub(crate) fn time_left(&self, id: SessionId, now: Duration) -> Duration {
-        let end = self.live.get(&id).map_or(now, |live| live.renewed + SESSION_TIMEOUT);
+        let end = self.live.get(&id).map_or(now, Live::end);
         end.saturating_sub(now)
     }
 
@@ -344,8 +356,7 @@ impl Sessions {
 
     /// Returns the sessions to evict now. Their clients have stopped using their grants and leases.
     fn expired(&self, now: Duration) -> Vec<SessionId> {
-        let silent = |live: &Live| now.saturating_sub(live.renewed) > SESSION_TIMEOUT;
-        self.live.iter().filter(|(_, live)| silent(live)).map(|(id, _)| *id).collect()
+        self.live.iter().filter(|(_, live)| now > live.end()).map(|(id, _)| *id).collect()
     }
 }
 
@@ -354,6 +365,7 @@ impl Live {
         let (recalled, is_awaited, grace_passed, condemned) = Default::default();
         Self {
             renewed: now,
+            postponement: Duration::ZERO,
             heard: now,
             progressed: now,
             recalled,
@@ -361,6 +373,15 @@ impl Live {
             grace_passed,
             condemned,
         }
+    }
+
+    fn extend(&mut self, now: Duration) {
+        (self.renewed, self.heard, self.postponement) = (now, now, Duration::ZERO);
+    }
+
+    /// Returns the time after which the session is evicted.
+    fn end(&self) -> Duration {
+        self.renewed + self.postponement + SESSION_TIMEOUT
     }
 
     /// Returns the time at which its shared leases are certain to have lapsed, if a change is
@@ -426,6 +447,18 @@ mod tests {
         assert_eq!(sessions.detach_lapsed(at(13), LeaseStamp(5)), [TWO]);
         assert!(!sessions.in_grace() && sessions.next_lapse().is_none());
         assert_eq!(sessions.expired(at(26)), [ONE, TWO], "it keeps its grants until then");
+    }
+
+    #[test]
+    fn an_unfinished_attachment_postpones_only_the_eviction_and_not_forever() {
+        let mut sessions = Sessions::recover([ONE], at(0));
+        sessions.postpone_eviction(ONE, at(2));
+        assert_eq!(sessions.detach_lapsed(at(3), LeaseStamp(5)), [ONE]);
+        assert_eq!(sessions.time_left(ONE, at(3)), at(14));
+        sessions.postpone_eviction(ONE, at(134));
+        assert_eq!((sessions.expired(at(135)), sessions.expired(at(136))), (vec![], vec![ONE]));
+        sessions.attached(ONE, at(135));
+        assert_eq!(sessions.time_left(ONE, at(135)), SESSION_TIMEOUT);
     }
 
     #[test]
