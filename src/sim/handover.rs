@@ -55,9 +55,9 @@ impl Serving {
         let _uncached = old.stop_kernel_caching().await;
         let (_paused, (frozen, dump)) = loop {
             let resting = async { (self.calls.write().await, freeze(old).await) };
-            match timeout(PAUSE_MAX, resting).await {
-                Ok(rested) => break rested,
-                Err(_) => sleep(PAUSE_MAX).await,
+            match timeout(PAUSE_MAX, old.unless_recovering(resting)).await {
+                Ok(Some(rested)) => break rested,
+                Ok(None) | Err(_) => sleep(PAUSE_MAX).await,
             }
         };
         sometimes!("a mount is frozen");

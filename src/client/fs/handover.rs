@@ -22,6 +22,7 @@ use futures::future::join_all;
 
 use super::{Fs, Handle, Root, Started};
 use crate::client::config::View;
+use crate::client::core::contact::Contact;
 use crate::client::deferred_ops::delegations::Unsaved;
 use crate::client::file::FileState;
 use crate::client::journal::{Dump, Duty, Journal};
@@ -98,7 +99,9 @@ impl Fs {
         // A separate task, because the saving of attributes must not be cancelled.
         let saving = task::spawn(async move {
             let synced = fs.sync_all().await;
-            let files = fs.files.all();
+            let mut files = fs.files.all();
+            // An overlay can keep millions of clean files in the table, and each future is large.
+            files.retain(|file| file.state.lock().grant.has_dirty_attrs());
             let saved = join_all(files.iter().map(|file| fs.save_dirty_attrs(file))).await;
             fs.accesses.tell().await;
             fs.locks.return_delegations().await;
@@ -108,6 +111,17 @@ impl Fs {
         });
         // A panic in that task ends the process.
         saving.await.ok();
+    }
+
+    /// Runs `pause`, which holds the kernel's requests back, and cancels it if the mount has to
+    /// recover. A change that waited while the recovery lost something must fail, and the mount
+    /// recognizes such a change only if it arrives before the recovery ends.
+    pub(crate) async fn unless_recovering<T>(&self, pause: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            _ = self.session.when(Contact::is_recovering) => None,
+            rested = pause => Some(rested),
+        }
     }
 
     /// Saves everything and mutes this process. No call may run. Waits while the cluster cannot

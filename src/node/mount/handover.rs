@@ -115,9 +115,10 @@ async fn come_to_rest<'a>(
 ) -> anyhow::Result<(Paused, Frozen<'a>, Dump)> {
     let mut patience = CALLS_TIMEOUT;
     loop {
-        if let Ok(paused) = timeout(patience, mount.pause()).await {
+        if let Ok(Some(paused)) = timeout(patience, fs.unless_recovering(mount.pause())).await {
             let paused = paused?;
-            if let Ok((frozen, dump)) = timeout(STEP_TIMEOUT, fs.freeze()).await {
+            let freezing = fs.unless_recovering(fs.freeze());
+            if let Ok(Some((frozen, dump))) = timeout(STEP_TIMEOUT, freezing).await {
                 return Ok((paused, frozen, dump));
             }
         }

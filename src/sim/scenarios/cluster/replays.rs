@@ -1,5 +1,9 @@
 //! Scenarios in which a mount is cut off while it has deferred changes of names and modes.
 
+use std::time::Duration;
+
+use tokio::time::sleep;
+
 use super::files::Files;
 use crate::client::fs::SetAttr;
 use crate::sim::cluster::{Cluster, Shape};
@@ -37,6 +41,26 @@ fn a_replay_applies_a_prefix_of_the_names_and_modes() {
 fn a_replay_at_level_4_applies_a_prefix_too() {
     let shape = Shape { held_level: Some(4), ..Shape::SMALL };
     scenario(shape, async |cluster| replay_prefixes(cluster).await);
+}
+
+/// The mount falls asleep just before an upgrade pauses its calls, so the pause and the recovery
+/// begin together.
+#[test]
+fn a_change_that_an_upgrade_holds_back_during_a_loss_is_refused() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (files, other) = (Files::on(cluster, 1), Files::on(cluster, 2));
+        let upgrade = Fault::new(Kind::Handover, &["mount-1"]);
+        upgrade.during(cluster, sleep(Duration::from_millis(700))).await;
+        let dir = files.mkdir("dir").await.unwrap();
+        files.write("dir/lost", b"").await.unwrap();
+        let lost = files.stat("dir/lost").await.unwrap().ino;
+        let asleep = Fault::new(Kind::Sleep, &["mount-1"]);
+        asleep.during(cluster, other.mkdir("dir/lost")).await.unwrap();
+        sleep(Duration::from_millis(2)).await;
+        let link = files.call(move |fs| async move { fs.link(lost, dir, b"link").await });
+        let (linked, made) = tokio::join!(link, files.mkdir("done"));
+        assert_eq!((linked, made), (Err(Errno::Io), Err(Errno::Io)));
+    });
 }
 
 async fn replay_prefixes(cluster: &Cluster) {
