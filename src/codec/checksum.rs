@@ -7,12 +7,16 @@
 //! as a CRC seeded with that value, and the CRC of a mirrored block is computed only once for all
 //! copies.
 
+use std::sync::LazyLock;
+
+use crc_fast::CrcParams;
+
 use crate::types::limits::BLOCK;
 use crate::types::{ShardIndex, StripeId};
 
 /// Checksum of block number `block` of a shard. `data` is the whole block, [`BLOCK`] bytes.
 pub(crate) fn block(stripe: StripeId, index: ShardIndex, block: u32, data: &[u8]) -> u32 {
-    crc_fast::crc32_iscsi(data) ^ place(stripe, index, block)
+    crc32c(data) ^ place(stripe, index, block)
 }
 
 /// Returns the numbers of the blocks that do not match their checksums. `data` begins with block
@@ -34,7 +38,20 @@ pub(crate) fn damaged_blocks(
 
 /// Returns the CRC32C of each block of `data`, not yet bound to a location.
 pub(super) fn unbound(data: &[u8]) -> impl Iterator<Item = u32> {
-    data.chunks(BLOCK as usize).map(crc_fast::crc32_iscsi)
+    data.chunks(BLOCK as usize).map(crc32c)
+}
+
+/// The library's fastest function is always inlined, so a debug build compiles it unoptimized, and
+/// tests would spend a tenth of their time in it. The general function is optimized in every build.
+fn crc32c(data: &[u8]) -> u32 {
+    static CRC32C: LazyLock<CrcParams> = LazyLock::new(|| {
+        CrcParams::new("CRC32C", 32, 0x1edc_6f41, 0xffff_ffff, true, 0xffff_ffff, 0xe306_9283)
+    });
+    if cfg!(debug_assertions) {
+        crc_fast::checksum_with_params(*CRC32C, data) as u32
+    } else {
+        crc_fast::crc32_iscsi(data)
+    }
 }
 
 /// Returns the value that binds a checksum to its location: the splitmix64 finalizer over the three
@@ -63,6 +80,14 @@ mod tests {
         let of = |stripe, index, number| block(StripeId(stripe), ShardIndex(index), number, &zeros);
         assert_eq!(of(0, 0, 0), crc_fast::crc32_iscsi(&zeros));
         assert_eq!(of(1, 2, 3), 0x09b8_04c4);
+    }
+
+    #[test]
+    fn debug_and_release_builds_compute_the_same_checksums() {
+        let data = crate::codec::tests::Random(1).bytes(BLOCK as usize);
+        for length in (0..300).chain([data.len() - 1, data.len()]) {
+            assert_eq!(crc32c(&data[..length]), crc_fast::crc32_iscsi(&data[..length]), "{length}");
+        }
     }
 
     #[test]

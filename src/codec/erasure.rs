@@ -18,9 +18,10 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use reed_solomon_erasure::galois_8;
 
 use super::buffers::Buffer;
-use super::galois::Galois;
+use super::galois::{Galois, has_vectors};
 use crate::types::Width;
 
 type ReedSolomon = reed_solomon_erasure::ReedSolomon<Galois>;
@@ -145,6 +146,10 @@ fn xor_all<'a>(shards: impl Iterator<Item = &'a Vec<u8>>, length: usize) -> Vec<
 
 /// Adds `data` to the start of `sum`. Addition in GF(2) is XOR.
 fn xor(sum: &mut [u8], data: &[u8]) {
+    // Unoptimized, the loop below is so slow that it holds up every test that writes much.
+    if cfg!(debug_assertions) && has_vectors() && !data.is_empty() {
+        return galois_8::mul_slice_xor(1, data, &mut sum[..data.len()]);
+    }
     for (sum, data) in sum.iter_mut().zip(data) {
         *sum ^= data;
     }

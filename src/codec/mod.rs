@@ -29,8 +29,8 @@ pub(crate) mod tests {
         }
 
         pub(crate) fn bytes(&mut self, length: usize) -> Vec<u8> {
-            let words = length.div_ceil(8);
-            let mut bytes: Vec<u8> = (0..words).flat_map(|_| self.next().to_le_bytes()).collect();
+            let words = (0..length.div_ceil(8)).map(|_| self.next().to_le_bytes());
+            let mut bytes = Vec::from_iter(words).into_flattened();
             bytes.truncate(length);
             bytes
         }
