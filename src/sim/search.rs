@@ -1,7 +1,9 @@
 //! Runs plans, each in a child process, and shrinks a plan that fails.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -20,6 +22,8 @@ const REPEATED_ONE_IN: u64 = 20;
 /// drawn.
 const SEEDS_FOR_ALL_MARKS: u64 = 1000;
 const UNREACHED_SHOWN: usize = 20;
+/// Names a directory that keeps the output of each passed seed, so that a search can be continued.
+const PASSED_VARIABLE: &str = "OKAPIFS_PASSED_SEEDS";
 
 #[test]
 fn random_plans_keep_every_promise() {
@@ -32,12 +36,17 @@ fn random_plans_keep_every_promise() {
         Mutex::new(Vec::new()),
         Mutex::new(BTreeSet::from_iter(marks::all().chain(coverage::drawn()))),
     );
+    let passed = std::env::var_os(PASSED_VARIABLE).map(PathBuf::from);
     let next = || seeds.lock().next();
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while let Some(seed) = next() {
-                    let (plan, outcome) = try_seed(seed);
+                    let plan = Plan::of(seed);
+                    let outcome = match &passed {
+                        Some(dir) => unless_passed(dir, seed, || try_plan(&plan)),
+                        None => try_plan(&plan),
+                    };
                     note_reached(&mut unreached.lock(), &outcome);
                     failures.lock().extend(outcome.broken.is_some().then_some((plan, outcome)));
                 }
@@ -76,13 +85,43 @@ fn note_reached(unreached: &mut BTreeSet<&str>, outcome: &Outcome) {
     }
 }
 
-fn try_seed(seed: u64) -> (Plan, Outcome) {
-    let (plan, since) = (Plan::of(seed), Instant::now());
-    let mut outcome = run(&plan);
+/// Runs a seed unless it has passed before. The stored output lists what the seed has reached, so
+/// coverage is checked over all parts of an interrupted search together.
+fn unless_passed(dir: &Path, seed: u64, run: impl FnOnce() -> Outcome) -> Outcome {
+    let path = dir.join(seed.to_string());
+    if let Ok(output) = fs::read_to_string(&path) {
+        return Outcome { output, broken: None };
+    }
+    let outcome = run();
+    if outcome.broken.is_none() {
+        let unfinished = path.with_extension("new");
+        fs::create_dir_all(dir)
+            .and_then(|()| fs::write(&unfinished, &outcome.output))
+            .and_then(|()| fs::rename(&unfinished, &path))
+            .expect("the directory of passed seeds is writable");
+    }
+    outcome
+}
+
+#[test]
+fn a_continued_search_repeats_only_failed_seeds() {
+    let dir = tempfile::tempdir().unwrap();
+    let search = |output: &str, broken: Option<&str>| {
+        let outcome = Outcome { output: output.to_owned(), broken: broken.map(str::to_owned) };
+        unless_passed(dir.path(), 7, || outcome).output
+    };
+    assert_eq!(search("first", Some("Content")), "first");
+    assert_eq!(search("second", None), "second");
+    assert_eq!(search("third", None), "second");
+}
+
+fn try_plan(plan: &Plan) -> Outcome {
+    let (seed, since) = (plan.seed, Instant::now());
+    let mut outcome = run(plan);
     let is_repeated =
         seed.is_multiple_of(REPEATED_ONE_IN) || std::env::var_os("OKAPIFS_TWICE").is_some();
     if is_repeated && outcome.broken.is_none() {
-        let again = run(&plan).output;
+        let again = run(plan).output;
         if again != outcome.output {
             let output = format!(
                 "BROKEN Determinism\nTwo runs differ; compare their logs:\n{}{again}",
@@ -94,9 +133,9 @@ fn try_seed(seed: u64) -> (Plan, Outcome) {
     let shown = Vec::from_iter(outcome.output.lines().filter(|line| !line.starts_with(REACHED)));
     println!("seed {seed} ({:.1?}): {}", since.elapsed(), shown.join("\n").trim());
     if outcome.broken.is_some() {
-        println!("{INPUT_VARIABLE}='{}'", serde_json::to_string(&plan).expect("it is plain data"));
+        println!("{INPUT_VARIABLE}='{}'", serde_json::to_string(plan).expect("it is plain data"));
     }
-    (plan, outcome)
+    outcome
 }
 
 fn run(plan: &Plan) -> Outcome {

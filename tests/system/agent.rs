@@ -17,13 +17,13 @@ const HUNG: Duration = Duration::from_secs(40);
 
 tests![
     a_killed_server_serves_again_within_two_seconds: Quick,
-    a_server_that_hangs_is_replaced,
+    a_server_that_hangs_is_replaced: Waits,
     a_killed_monitor_is_back_and_the_mount_goes_on: Quick,
-    a_mount_that_hangs_or_dies_is_mounted_again,
+    a_mount_that_hangs_or_dies_is_mounted_again: Waits,
     nothing_is_written_beneath_a_mount_that_died,
     a_nonempty_mountpoint_does_not_prevent_mounting,
     an_agent_adopts_the_processes_of_its_predecessor,
-    a_unit_that_keeps_failing_is_retried_slowly_and_reported,
+    a_unit_that_keeps_failing_is_retried_slowly_and_reported: Waits,
     a_typo_in_one_config_file_does_not_stop_the_other_units,
     one_agent_a_directory_and_nothing_after_down,
     in_the_foreground_it_ends_with_its_command,

@@ -10,7 +10,10 @@ use crate::common::runner::tests;
 use crate::common::tools::with_fake_clock;
 use crate::common::wait_until;
 
-tests![a_start_with_a_wrong_clock_costs_nothing, a_running_cluster_follows_its_clock];
+tests![
+    a_start_with_a_wrong_clock_costs_nothing: Waits,
+    a_running_cluster_follows_its_clock: Waits,
+];
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

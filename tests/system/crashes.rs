@@ -16,14 +16,14 @@ use crate::common::{wait_for, wait_until};
 use crate::upgrade::ends;
 
 tests![
-    an_expired_session_ends_in_a_replay_or_an_error,
+    an_expired_session_ends_in_a_replay_or_an_error: Waits,
     the_agent_frees_programs_when_both_processes_die,
     the_next_mount_frees_programs_when_both_processes_die,
     a_daemon_that_dies_in_a_notification_is_replaced,
     daemon_and_keeper_replace_each_other,
     five_deaths_in_a_row_park_unsaved_data,
     a_crash_below_level_4_parks_unsaved_data,
-    an_idle_journal_holds_no_memory,
+    an_idle_journal_holds_no_memory: Waits,
 ];
 
 const SOON: Duration = Duration::from_secs(60);

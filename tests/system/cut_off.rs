@@ -14,12 +14,12 @@ use crate::common::hosts::{CLIENT, Hosts};
 use crate::common::runner::tests;
 
 tests![
-    waiting_calls_succeed_and_see_the_present,
-    data_is_not_replayed_under_a_lost_lock,
-    a_released_lock_still_protects_unsaved_data,
-    a_job_is_claimed_by_one_machine_only,
-    originals_stay_when_their_copies_are_lost,
-    data_that_the_quota_refuses_is_parked
+    waiting_calls_succeed_and_see_the_present: Waits,
+    data_is_not_replayed_under_a_lost_lock: Waits,
+    a_released_lock_still_protects_unsaved_data: Waits,
+    a_job_is_claimed_by_one_machine_only: Waits,
+    originals_stay_when_their_copies_are_lost: Waits,
+    data_that_the_quota_refuses_is_parked: Waits,
 ];
 
 const HANGS: Duration = Duration::from_secs(60);

@@ -17,8 +17,8 @@ tests![
     a_run_of_removals_and_renames_is_sent_in_batches,
     the_directories_of_a_removed_tree_are_held_many_at_a_time,
     open_files_stay_readable_after_a_run_of_removals,
-    a_mount_that_slept_removes_nothing_of_others,
-    a_run_goes_on_while_leaders_die
+    a_mount_that_slept_removes_nothing_of_others: Waits,
+    a_run_goes_on_while_leaders_die,
 ];
 
 const HANGS: Duration = Duration::from_secs(60);

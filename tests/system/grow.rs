@@ -22,8 +22,8 @@ const SLOW: Duration = Duration::from_secs(120);
 tests![
     a_cluster_of_one_machine_gets_others,
     the_first_machine_avoids_the_domain_of_one_that_has_not_started,
-    no_server_is_restarted_for_a_merge_while_another_is_dead,
-    three_monitors_move_at_once
+    no_server_is_restarted_for_a_merge_while_another_is_dead: Waits,
+    three_monitors_move_at_once,
 ];
 
 /// Hosts with a directory each; the first has a mount. All of it ends with this value.

@@ -15,13 +15,13 @@ tests![
     a_user_has_files_back_without_root,
     no_other_user_gets_in_and_no_path_leads_out,
     a_mount_that_hangs_holds_up_nothing_else,
-    a_node_may_do_without,
+    large_files_and_folders_pass_through,
     the_activity_page_shows_names_as_text,
     entries_are_sorted_selected_moved_and_downloaded,
     archives_are_exact_and_moves_replace_nothing,
     root_sees_folder_sizes_and_mirrors,
     names_contents_and_other_pages_run_nothing,
-    large_files_and_folders_pass_through
+    a_node_may_do_without,
 ];
 
 fn the_overview_follows_the_clusters_health() {

@@ -16,7 +16,8 @@ use rustix::fs::{FlockOperation, fcntl_lock, inotify};
 use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success};
 use crate::common::daemons::{Mount, Replace, need_resend};
 use crate::common::mounts::{finish, read_line, shell, spawn};
-use crate::common::runner::{long, skip, tests};
+use crate::common::runner::{long, tests};
+use crate::common::tested::need_marks;
 use crate::common::tools::need;
 use crate::common::workloads::Workloads;
 use crate::common::{ledger, wait_for, wait_until};
@@ -275,9 +276,7 @@ fn an_upgraded_mount_keeps_its_renamed_directory() {
 /// Returns a cluster whose processes die at the marks that are named in the returned directory.
 fn with_traps() -> (Cluster, PathBuf) {
     need_resend();
-    if !cfg!(debug_assertions) {
-        skip("only a debug build can be killed at a mark");
-    }
+    need_marks();
     let cluster = Cluster::supervised(3, 2, 1);
     let traps = cluster.scratch().to_owned();
     cluster.down();

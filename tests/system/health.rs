@@ -15,10 +15,10 @@ const NOTICED: Duration = Duration::from_secs(60);
 
 tests![
     of_all_that_ask_for_maintenance_one_gets_it,
-    a_server_without_its_directory_is_lost,
-    lost_monitors_are_named_with_the_way_out,
-    a_dead_agent_is_a_warning,
-    df_shows_the_usable_space_of_a_disk_that_servers_share
+    a_server_without_its_directory_is_lost: Waits,
+    lost_monitors_are_named_with_the_way_out: Waits,
+    a_dead_agent_is_a_warning: Waits,
+    df_shows_the_usable_space_of_a_disk_that_servers_share,
 ];
 
 fn write_some(cluster: &Cluster) {

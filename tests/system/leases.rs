@@ -54,8 +54,8 @@ tests![
     a_reader_sees_no_zeros_before_a_local_append_returns,
     a_reply_that_the_kernel_applies_late_leaves_no_old_size,
     leases_outlive_no_leader,
-    a_stopped_reader_keeps_its_session_and_shows_no_old_data,
-    a_mount_that_was_stopped_overwrites_nothing,
+    a_stopped_reader_keeps_its_session_and_shows_no_old_data: Waits,
+    a_mount_that_was_stopped_overwrites_nothing: Waits,
 ];
 
 fn reading_a_cached_tree_again_sends_no_requests() {

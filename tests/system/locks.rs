@@ -21,7 +21,7 @@ const SOON: Duration = Duration::from_secs(10);
 
 tests![
     locks_of_one_mount_hold_on_the_other: Quick,
-    locks_outlive_leaders_and_end_with_their_mount,
+    locks_outlive_leaders_and_end_with_their_mount: Waits,
     closing_a_file_releases_its_locks_at_once,
     a_lock_waiter_can_be_killed_while_the_monitor_hangs,
 ];

@@ -42,6 +42,7 @@ mod mount;
 mod mounting;
 mod network;
 mod nodes;
+mod overlay_failover;
 mod policies;
 mod posix;
 mod privacy;
@@ -71,6 +72,7 @@ use common::runner::{Test, run};
 /// All tests, in the order in which they begin: what takes longest first, so that nothing waits for
 /// it in the end.
 const TESTS: &[(&str, &[Test])] = &[
+    ("slow_monitors", slow_monitors::TESTS),
     ("posix", posix::TESTS),
     ("mount", mount::TESTS),
     ("rebuild", rebuild::TESTS),
@@ -80,6 +82,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("history_model", history_model::TESTS),
     ("backups", backups::TESTS),
     ("recover", recover::TESTS),
+    ("snapshots", snapshots::TESTS),
     ("fast_servers", fast_servers::TESTS),
     ("cut_off", cut_off::TESTS),
     ("emptied", emptied::TESTS),
@@ -93,11 +96,11 @@ const TESTS: &[(&str, &[Test])] = &[
     ("encryption", encryption::TESTS),
     ("memory", memory::TESTS),
     ("nodes", nodes::TESTS),
+    ("overlay_failover", overlay_failover::TESTS),
     ("grow", grow::TESTS),
     ("threads", threads::TESTS),
     ("upgrade", upgrade::TESTS),
     ("scans", scans::TESTS),
-    ("slow_monitors", slow_monitors::TESTS),
     ("released", released::TESTS),
     ("races", races::TESTS),
     ("mounting", mounting::TESTS),
@@ -117,7 +120,6 @@ const TESTS: &[(&str, &[Test])] = &[
     ("volumes", volumes::TESTS),
     ("wal", wal::TESTS),
     ("restore", restore::TESTS),
-    ("snapshots", snapshots::TESTS),
     ("policies", policies::TESTS),
     ("privacy", privacy::TESTS),
     ("snapshot_readers", snapshot_readers::TESTS),

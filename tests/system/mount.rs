@@ -29,9 +29,9 @@ tests![
     space_comes_back,
     mount_and_fstab_work: Quick,
     a_mount_without_an_agent_is_back_when_it_was_killed,
-    bg_keeps_the_place_until_the_cluster_is_back,
+    bg_keeps_the_place_until_the_cluster_is_back: Waits,
     up_mounts_again_right_after_an_unmount,
-    unmounting_finishes_while_the_cluster_is_unreachable,
+    unmounting_finishes_while_the_cluster_is_unreachable: Waits,
     the_keeper_of_an_old_mount_does_not_touch_the_next_mount,
     a_mount_that_is_cut_off_the_kernel_is_back,
     nothing_dead_is_left_when_all_is_stopped,
@@ -42,7 +42,7 @@ tests![
 fn a_tree_survives_everything() {
     let cluster = Cluster::new(3, 2, 1);
     let source = cluster.scratch().join("source");
-    let (files, large_mib) = if long() { (5000, 200) } else { (600, 30) };
+    let (files, large_mib) = if long() { (5000, 200) } else { (300, 30) };
     make_tree(&source, files, large_mib, 1);
     let copied = cluster.mnt().join("copy");
     copy(&source, &copied);

@@ -25,8 +25,8 @@ tests![
     synchronous_changes_wait_for_the_monitors,
     an_nfs_server_with_delegations_causes_one_warning,
     a_replaced_mount_repeats_no_metric,
-    a_long_source_of_silent_monitors_is_mounted,
-    a_user_namespace_can_mount
+    a_long_source_of_silent_monitors_is_mounted: Waits,
+    a_user_namespace_can_mount,
 ];
 
 fn remount(at: &Path, options: &str) {

@@ -17,7 +17,7 @@ use crate::common::{stays, wait_for, wait_until};
 
 tests![
     three_commands_make_a_cluster_that_survives_any_machine: Quick,
-    a_lost_monitor_is_replaced_by_one_spare,
+    a_lost_monitor_is_replaced_by_one_spare: Waits,
     a_node_gets_a_monitor_later,
     a_dead_machine_is_retired_and_its_namesake_kept,
     a_machine_is_removed_in_one_step,
@@ -40,8 +40,9 @@ fn three_commands_make_a_cluster_that_survives_any_machine() {
     let command = machines.token(&[]);
     let disks = ["a", "b"].map(|name| machines.scratch().join("disks").join(name));
     let [a, b] = disks.each_ref().map(|disk| disk.to_str().expect("a path in UTF-8"));
-    let missing = Command::new(OKAPIFS).args(&command).args(["--disk", a]).output();
-    let missing = missing.expect("the program can be run");
+    let mut join = Command::new(OKAPIFS);
+    join.args(&command).args(["--disk", a, "--dir"]).arg(machines.scratch().join("refused"));
+    let missing = join.output().expect("the program can be run");
     assert!(text(&missing).contains("mount the disk"), "{}", text(&missing));
     disks.iter().for_each(|disk| fs::create_dir_all(disk).expect("made"));
     machines.join(&command, &["--disk", a, "--disk", b]);

@@ -52,7 +52,7 @@ fn a_tree_comes_back_from_two_of_three_servers() {
         let expected = fs::read(&path).expect("read");
         let found = fs::read(nameless.join(format!("inode-{ino}"))).expect("found by its number");
         let (content, hole) = expected.split_at(found.len().min(expected.len()));
-        assert!(content == found && hole.iter().all(|byte| *byte == 0), "{}", path.display());
+        assert!(content == found && hole == vec![0; hole.len()], "{}", path.display());
     }
 
     // The same block of both servers: nobody has it any more.

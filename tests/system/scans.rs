@@ -18,7 +18,7 @@ tests![
     up_does_not_wait_for_scans_but_check_does: Quick,
     a_detached_upgrade_continues_when_the_scan_ends,
     a_scan_does_not_hide_lost_data,
-    up_continues_without_a_server_that_repeats_a_failed_scan,
+    up_continues_without_a_server_that_repeats_a_failed_scan: Waits,
 ];
 
 const SOON: Duration = Duration::from_secs(90);

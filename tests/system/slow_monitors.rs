@@ -12,11 +12,11 @@ use crate::common::tools::{need, with_fake_clock};
 use crate::common::{stays, wait_for};
 
 tests![
-    up_waits_for_a_monitor_that_loads_slowly,
-    up_waits_for_a_slow_monitor_to_renew_expired_certificates,
-    up_continues_without_one_stuck_monitor_of_three,
+    up_waits_for_a_monitor_that_loads_slowly: Waits,
+    up_waits_for_a_slow_monitor_to_renew_expired_certificates: Waits,
+    up_continues_without_one_stuck_monitor_of_three: Waits,
     up_continues_without_a_learner_that_does_not_catch_up,
-    up_gives_up_on_a_stuck_monitor_and_quotes_its_log,
+    up_gives_up_on_a_stuck_monitor_and_quotes_its_log: Waits,
 ];
 
 const SOON: Duration = Duration::from_secs(120);

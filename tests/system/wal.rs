@@ -20,8 +20,8 @@ tests![
     a_holder_keeps_its_database_while_daemons_are_replaced,
     a_chown_to_the_same_owner_leaves_an_index_alone,
     nowalguard_lets_a_second_mount_in,
-    a_refused_connection_works_once_the_holder_has_closed,
-    a_holder_that_was_cut_off_overwrites_no_commit
+    a_refused_connection_works_once_the_holder_has_closed: Waits,
+    a_holder_that_was_cut_off_overwrites_no_commit: Waits,
 ];
 
 const SOON: Duration = Duration::from_secs(90);

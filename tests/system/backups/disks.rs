@@ -216,7 +216,7 @@ impl Disk {
     fn script(&self, script: &str) -> Command {
         let mut command = Command::new("sh");
         command.arg("-ec").arg(format!("{FUNCTIONS}; {script}")).current_dir(&self.dir);
-        command.envs([("DEV", &*self.device), ("NAME", self.kind.name), ("OKAPIFS", OKAPIFS)]);
+        command.envs([("DEV", &*self.device), ("NAME", self.kind.name)]).env("OKAPIFS", OKAPIFS);
         command.env("PORT", self.port.to_string()).env("LC_ALL", "C.UTF-8");
         command
     }

@@ -13,10 +13,11 @@ use tempfile::TempDir;
 use super::daemons::{abort_mounts_in, keepers_in, kill_all};
 use super::faults::Killer;
 use super::runner::{encrypted, leaders_killed, long, runs_in, server_dead, skip};
+use super::tested::TestedProgram;
 use super::{wait_for, wait_until};
 
 /// The program under test.
-pub(crate) const OKAPIFS: &str = env!("CARGO_BIN_EXE_okapifs");
+pub(crate) const OKAPIFS: &TestedProgram = &TestedProgram;
 
 /// Longer than a server may be silent before it counts as down.
 pub(crate) const DETECTION: Duration = Duration::from_secs(30);
@@ -655,5 +656,7 @@ pub(crate) fn send(pid: u32, signal: i32) {
 /// Whether a living process is one of ours: a test never signals a stranger.
 pub(crate) fn is_okapifs(pid: u32) -> bool {
     let program = fs::read_link(format!("/proc/{pid}/exe"));
-    program.is_ok_and(|program| program.to_string_lossy().contains("okapifs"))
+    // The directory does not count: fsx and the tests themselves may be in one of that name.
+    let program = program.unwrap_or_default();
+    program.file_name().is_some_and(|name| name.to_string_lossy().contains("okapifs"))
 }

@@ -1,6 +1,7 @@
 //! Shared infrastructure for the system tests.
 //!
-//! * [`runner`] runs the tests, and [`schedule`] decides when.
+//! * [`runner`] runs the tests, [`schedule`] decides when, and [`record`] notes which have passed.
+//! * [`tested`] chooses the program under test.
 //! * [`cluster`] starts clusters in temporary directories and always shuts them down.
 //! * [`net`] simulates several hosts, and [`hosts`] runs a cluster on them.
 //! * [`nodes`] runs a cluster of several machines with their agents.
@@ -25,10 +26,12 @@ pub(crate) mod mounts;
 pub(crate) mod net;
 pub(crate) mod nodes;
 pub(crate) mod programs;
+pub(crate) mod record;
 pub(crate) mod runner;
 mod schedule;
 pub(crate) mod shadow;
 pub(crate) mod stopped_thread;
+pub(crate) mod tested;
 pub(crate) mod tools;
 pub(crate) mod workloads;
 

@@ -26,7 +26,8 @@ use libtest_mimic::{Arguments, Completion, Trial};
 
 use super::cluster::pids_in;
 use super::daemons::{abort_mounts_in, kill_all};
-use super::schedule::Schedule;
+use super::record;
+use super::schedule::{Load, Schedule};
 
 /// The longest a test may take, and the longest with `--long`.
 const TEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -46,6 +47,8 @@ pub(crate) enum Mark {
     Quiet,
     /// The test checks such a bound only with `--long`.
     QuietIfLong,
+    /// The test mostly waits for a timeout, so it runs outside the limit on concurrent tests.
+    Waits,
 }
 
 #[derive(Clone, Copy)]
@@ -61,8 +64,15 @@ impl Test {
         format!("{file}::{}", self.path.rsplit([':', ' ']).next().unwrap_or(self.path))
     }
 
-    fn is_quiet(&self) -> bool {
-        self.marks.contains(&Mark::Quiet) || (self.marks.contains(&Mark::QuietIfLong) && long())
+    fn load(&self) -> Load {
+        let has = |mark| self.marks.contains(&mark);
+        if has(Mark::Quiet) || (has(Mark::QuietIfLong) && long()) {
+            Load::Quiet
+        } else if has(Mark::Waits) {
+            Load::Waiting
+        } else {
+            Load::Working
+        }
     }
 }
 
@@ -157,6 +167,7 @@ pub(crate) fn only_if_long(why: &str) {
 
 /// The running test starts a cluster in that temporary directory.
 pub(crate) fn runs_in(dir: &Path) {
+    record::note_directory(dir);
     let mut running = RUNNING.lock().expect("no panic while noting");
     if let Some(test) = running.get_mut(&thread::current().id()) {
         test.dirs.push(dir.to_owned());
@@ -175,7 +186,8 @@ pub(crate) fn run(files: &[(&str, &[Test])]) -> ExitCode {
     }
     tests.retain(|(name, _)| is_selected(name));
     let left_out = tests.extract_if(.., |(_, test)| !is_in_tier(test)).count();
-    tests.sort_by_key(|(_, test)| test.is_quiet());
+    continue_earlier_run(&mut tests);
+    tests.sort_by_key(|(_, test)| test.load() == Load::Quiet);
     let schedule = Arc::new(Schedule::new(tests.iter().map(|(name, _)| name.clone()).collect()));
     // Unless the user sets a limit, each test has a thread on which it waits for its turn.
     let told = std::env::var("RUST_TEST_THREADS").ok().and_then(|number| number.parse().ok());
@@ -201,6 +213,18 @@ pub(crate) fn run(files: &[(&str, &[Test])]) -> ExitCode {
     conclusion.exit_code()
 }
 
+/// Omits the tests that the [`record`] lists as passed, and stops the clusters of interrupted ones.
+fn continue_earlier_run(tests: &mut Vec<(String, Test)>) {
+    let passed = tests.extract_if(.., |(name, _)| record::has_passed(name)).count();
+    if passed > 0 {
+        println!("Omitted because they passed in an earlier run: {passed} of the tests");
+    }
+    for dir in record::abandoned_directories() {
+        println!("Stopping the cluster that an interrupted test left in {dir:?}");
+        end_cluster(dir);
+    }
+}
+
 /// Returns the filters. They are applied here, because `libtest-mimic` accepts only one.
 fn filters() -> impl Iterator<Item = &'static String> {
     OPTIONS.standard.filter.iter().chain(&OPTIONS.more_filters)
@@ -222,7 +246,7 @@ fn is_in_tier(test: &Test) -> bool {
 
 fn trial(name: String, test: Test, schedule: Arc<Schedule>) -> Trial {
     Trial::ignorable_test(name.clone(), move || {
-        let (result, took) = schedule.run(&name, test.is_quiet(), || {
+        let (result, took) = schedule.run(&name, test.load(), || {
             let (this, since) = (thread::current().id(), Instant::now());
             let running = Running { name: name.clone(), since, dirs: Vec::new() };
             RUNNING.lock().expect("no panic while noting").insert(this, running);
@@ -234,7 +258,10 @@ fn trial(name: String, test: Test, schedule: Arc<Schedule>) -> Trial {
             eprintln!("{name} took {:.1} s", took.as_secs_f32());
         }
         match result.map_err(|panic| panic.downcast::<Ignored>()) {
-            Ok(()) => Ok(Completion::Completed),
+            Ok(()) => {
+                record::note_passed(&name, took);
+                Ok(Completion::Completed)
+            }
             Err(Ok(ignored)) => Ok(Completion::ignored_with(ignored.0)),
             Err(Err(panic)) => resume_unwind(panic),
         }
@@ -259,8 +286,12 @@ fn end_hanging() {
     for test in running.values_mut().filter(|test| test.since.elapsed() > patience) {
         for dir in std::mem::take(&mut test.dirs) {
             println!("test {} hangs: after {patience:?} what runs in {dir:?} is ended", test.name);
-            kill_all(|| pids_in(&dir));
-            abort_mounts_in(&dir);
+            end_cluster(&dir);
         }
     }
+}
+
+fn end_cluster(dir: &Path) {
+    kill_all(|| pids_in(dir));
+    abort_mounts_in(dir);
 }

@@ -2,7 +2,7 @@
 //!
 //! Too many tests at once starve each other and miss their deadlines, and too few leave the CPUs
 //! idle while they wait for timeouts. So one test per CPU and one more always run, and a further
-//! one starts whenever the CPUs have been idle. A *quiet* test has the machine to itself.
+//! one starts whenever the CPUs have been idle.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -11,8 +11,17 @@ use std::thread;
 
 /// A further test starts if the CPUs were idle for this part of the last tick.
 const IDLE_PERCENT_MIN: u64 = 25;
-/// Waiting tests may all wake up at once, so their number is limited too.
+/// Working tests that pause may all continue at once, so their number is limited too.
 const TESTS_PER_CPU_MAX: usize = 3;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Load {
+    Working,
+    /// The test needs little CPU time, so [`TESTS_PER_CPU_MAX`] does not apply to it.
+    Waiting,
+    /// The test has the machine to itself.
+    Quiet,
+}
 
 pub(super) struct Schedule {
     cpus: usize,
@@ -25,6 +34,8 @@ struct State {
     /// The names of the tests that have not started, in their order.
     queue: VecDeque<String>,
     running: usize,
+    /// How many of the running tests are [`Load::Working`].
+    working: usize,
     /// The CPUs were idle during the last tick, and no test has started since.
     has_spare_time: bool,
     last_tick: CpuTimes,
@@ -39,23 +50,30 @@ impl Schedule {
     }
 
     /// Waits for a test's turn, and runs it. `test` must not panic.
-    pub(super) fn run<T>(&self, name: &str, is_quiet: bool, test: impl FnOnce() -> T) -> T {
+    pub(super) fn run<T>(&self, name: &str, load: Load, test: impl FnOnce() -> T) -> T {
+        let working = usize::from(load == Load::Working);
         let must_wait = |state: &mut State| {
-            let limit = match state.has_spare_time {
-                _ if is_quiet => 1,
-                true => self.cpus * TESTS_PER_CPU_MAX,
-                false => self.cpus + 1,
+            let fits = match load {
+                Load::Quiet => state.running == 0,
+                _ if state.running <= self.cpus => true,
+                _ => {
+                    state.has_spare_time && state.working + working <= self.cpus * TESTS_PER_CPU_MAX
+                }
             };
-            state.queue[0] != name || state.running >= limit
+            state.queue[0] != name || !fits
         };
         drop(self.changed.wait_while(self.state.lock().expect("no panic"), must_wait));
         self.change(|state| {
             state.queue.pop_front();
             state.running += 1;
+            state.working += working;
             state.has_spare_time = false;
         });
         let result = test();
-        self.change(|state| state.running -= 1);
+        self.change(|state| {
+            state.running -= 1;
+            state.working -= working;
+        });
         result
     }
 

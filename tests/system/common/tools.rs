@@ -1,5 +1,5 @@
 //! Third-party programs for tests: tools that every distribution has, and test suites that are
-//! published as crates. The suites are built once and kept next to cargo's build output.
+//! published as crates. The suites are built once and kept in [`cache_dir`].
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -7,6 +7,15 @@ use std::process::Command;
 
 use super::cluster::text;
 use super::runner::skip;
+
+/// Returns the directory for programs that the tests build once: `OKAPIFS_TEST_CACHE`, or else
+/// Cargo's target directory.
+pub(crate) fn cache_dir() -> PathBuf {
+    match std::env::var_os("OKAPIFS_TEST_CACHE") {
+        Some(dir) => std::path::absolute(dir).expect("OKAPIFS_TEST_CACHE is not empty"),
+        None => Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("it is absolute").into(),
+    }
+}
 
 pub(crate) fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -37,11 +46,10 @@ pub(crate) fn with_fake_clock(program: &str) -> Command {
 }
 
 /// The program of the crate `name`, at exactly that version. The first call builds it, which needs
-/// the network and a minute, and skips the test if that fails. `.ci/common.sh` builds the same
+/// the network and a minute, and skips the test if that fails. `.ci/run` builds the same
 /// versions into the same directories in advance.
 pub(crate) fn program(name: &str, version: &str) -> PathBuf {
-    let tools = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("tools");
-    let root = tools.join(format!("{name}-{version}"));
+    let root = cache_dir().join(format!("tools/{name}-{version}"));
     let program = root.join("bin").join(name);
     fs::create_dir_all(&root).expect("made");
     // Two tests may want it at the same time.
@@ -60,6 +68,7 @@ fn build(name: &str, version: &str, root: &Path) {
     // Only the suite's own code is optimized: fsx generates its data one byte at a time.
     install
         .env("CARGO_PROFILE_DEV_DEBUG", "false")
+        .env_remove("CARGO_TARGET_DIR")
         .args(["install", "--locked", "--debug", "--root"])
         .arg(root)
         .arg(format!("--config=profile.dev.package.{name}.opt-level=2"))

@@ -30,7 +30,9 @@ use rustix::mount::{UnmountFlags, unmount};
 use crate::common::cluster::{OKAPIFS, need_fuse, success};
 use crate::common::daemons::need_resend;
 use crate::common::net::Net;
+use crate::common::record;
 use crate::common::runner::{only_if_long, runs_in, tests};
+use crate::common::tested::need_marks;
 
 tests![programs_notice_no_fault];
 
@@ -43,6 +45,7 @@ fn programs_notice_no_fault() {
     let seeds = seeds();
     need_fuse();
     need_resend();
+    need_marks();
     // Only this process can skip the test if the machine has no network namespaces.
     drop(Net::new(0));
     let failed: Vec<u64> = seeds.filter(|seed| !passes(*seed)).collect();
@@ -62,8 +65,13 @@ fn seeds() -> Range<u64> {
     }
 }
 
-/// Runs a seed. If it fails, prints its plan, its calls and the ends of its logs.
+/// Runs a seed, unless it has passed before. If it fails, prints its plan, its calls and the ends
+/// of its logs.
 fn passes(seed: u64) -> bool {
+    let name = format!("seeded::{seed}");
+    if record::has_passed(&name) {
+        return true;
+    }
     let dir = tempfile::Builder::new().prefix("okapifs-").tempdir().expect("made");
     runs_in(dir.path());
     let (since, output) = (Instant::now(), dir.path().join("output"));
@@ -76,7 +84,9 @@ fn passes(seed: u64) -> bool {
     command.env(world::TRAPS, world::traps(0)).env_remove("OKAPIFS_CLUSTER");
     command.stdout(file.try_clone().expect("cloned")).stderr(file);
     let has_passed = command.status().expect("unshare runs").success();
-    if !has_passed {
+    if has_passed {
+        record::note_passed(&name, since.elapsed());
+    } else {
         eprintln!("{}", String::from_utf8_lossy(&fs::read(output).expect("read")));
     }
     let verdict = if has_passed { "passed" } else { "FAILED" };
