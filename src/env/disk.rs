@@ -35,6 +35,17 @@ pub trait Disk: Send + Sync + 'static {
     /// mode.
     fn create(&self, path: &str, access: Access) -> io::Result<Arc<dyn DiskFile>>;
 
+    /// Creates an empty file for cached access. Fails with `AlreadyExists` if the name is taken.
+    fn create_new(&self, path: &str) -> io::Result<Arc<dyn DiskFile>> {
+        match self.open(path, Access::Cached) {
+            Ok(_) => Err(io::ErrorKind::AlreadyExists.into()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.create(path, Access::Cached)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     /// Opens a file for reading and writing, or only for reading if the disk has become read-only.
     fn open(&self, path: &str, access: Access) -> io::Result<Arc<dyn DiskFile>>;
 
@@ -129,6 +140,21 @@ pub(crate) fn is_damage(error: &io::Error) -> bool {
     use libc::{EBADMSG, EILSEQ, EIO, ENODATA, EREMOTEIO, EUCLEAN};
     let damage = [EIO, ENODATA, EILSEQ, EREMOTEIO, EBADMSG, EUCLEAN];
     error.raw_os_error().is_some_and(|errno| damage.contains(&errno))
+}
+
+/// How often [`retry_read`] tries a read.
+pub(crate) const READ_ATTEMPTS: u64 = 3;
+
+/// Repeats a read that reports [damage](is_damage), because a single error may come from the cable
+/// or the controller. Use this before giving up on data that would then be replaced.
+pub(crate) fn retry_read<T>(read: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    for _ in 1..READ_ATTEMPTS {
+        match read() {
+            Err(error) if is_damage(&error) => log::warn!("a read failed, trying again: {error}"),
+            outcome => return outcome,
+        }
+    }
+    read()
 }
 
 /// Returns true if a call failed only because the disk or a quota is full.

@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -45,6 +46,9 @@ struct State {
     syncs: u64,
     opens: u64,
     bytes_read: u64,
+    /// The number of reading calls so far, and the numbers of those that fail.
+    reads: u64,
+    failing_reads: Range<u64>,
     is_sync_lost: bool,
     /// The unreadable directories, each with the errno that it returns.
     bad_dirs: BTreeMap<String, i32>,
@@ -96,6 +100,8 @@ impl SimDisk {
                 syncs: 0,
                 opens: 0,
                 bytes_read: 0,
+                reads: 0,
+                failing_reads: 0..0,
                 is_sync_lost: false,
                 bad_dirs: BTreeMap::new(),
                 capacity,
@@ -126,6 +132,22 @@ impl SimDisk {
     /// Allows `steps` more changes or syncs, and fails all later ones until the disk is crashed.
     pub fn fail_after(&self, steps: u64) {
         self.state.lock().steps_left = Some(steps);
+    }
+
+    /// Runs `work` while the reading calls with these numbers, counted from 0, fail with EIO. They
+    /// are `open`, `length`, `inode`, `read`, and `list` of a directory that has entries. Returns
+    /// `None` if `work` made too few calls for any to fail.
+    #[cfg(test)]
+    pub(crate) fn with_failing_reads<T>(
+        &self,
+        calls: Range<u64>,
+        work: impl FnOnce() -> T,
+    ) -> Option<T> {
+        self.state.lock().reads = 0;
+        self.state.lock().failing_reads = calls;
+        let outcome = work();
+        let mut state = self.state.lock();
+        (std::mem::take(&mut state.failing_reads).start < state.reads).then_some(outcome)
     }
 
     /// Simulates that only the process died. The next process sees all changes, synced or not.
@@ -296,6 +318,13 @@ impl State {
         }
     }
 
+    /// Counts a reading call, and fails if `with_failing_reads` has chosen it.
+    fn count_read(&mut self) -> io::Result<()> {
+        let fails = self.failing_reads.contains(&self.reads);
+        self.reads += 1;
+        if fails { Err(io::Error::from_raw_os_error(libc::EIO)) } else { Ok(()) }
+    }
+
     fn change(&mut self, change: NameChange) {
         change.apply(&mut self.names);
         self.name_changes.push(change);
@@ -428,7 +457,7 @@ impl Disk for SimDisk {
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<DirItem>> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         state.check_dir(dir)?;
         if state.names.get(dir) != Some(&None) {
             return Err(io::ErrorKind::NotFound.into());
@@ -439,13 +468,17 @@ impl Disk for SimDisk {
             .range(prefix.clone()..)
             .take_while(|(path, _)| path.starts_with(&prefix))
             .filter(|(path, _)| !path.is_empty() && parent(path) == dir);
-        Ok(inside
+        let items: Vec<DirItem> = inside
             .map(|(path, file)| DirItem {
                 name: path.rsplit('/').next().unwrap_or(path).to_owned(),
                 is_dir: file.is_none(),
                 inode: file.unwrap_or(0),
             })
-            .collect())
+            .collect();
+        if !items.is_empty() {
+            state.count_read()?;
+        }
+        Ok(items)
     }
 
     fn create(&self, path: &str, access: Access) -> io::Result<Arc<dyn DiskFile>> {
@@ -475,6 +508,7 @@ impl Disk for SimDisk {
     fn open(&self, path: &str, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state.lock();
         state.opens += 1;
+        state.count_read()?;
         Ok(Arc::new(Handle {
             disk: self.clone(),
             file: state.file(path)?,
@@ -563,14 +597,17 @@ impl Handle {
 
 impl DiskFile for Handle {
     fn length(&self) -> io::Result<u64> {
+        self.disk.state.lock().count_read()?;
         self.with(false, |file, _| Ok(file.seen.len() as u64))
     }
 
     fn inode(&self) -> io::Result<u64> {
+        self.disk.state.lock().count_read()?;
         Ok(self.file)
     }
 
     fn read(&self, offset: u64, length: usize) -> io::Result<Bytes> {
+        self.disk.state.lock().count_read()?;
         self.disk.state.lock().bytes_read += length as u64;
         self.with(false, |file, _| {
             let from = offset as usize;
@@ -648,7 +685,7 @@ impl DiskFile for Handle {
     }
 
     /// Every readable page of zeros is a hole, as on a filesystem that compresses.
-    fn next_data(&self, offset: u64) -> std::ops::Range<u64> {
+    fn next_data(&self, offset: u64) -> Range<u64> {
         let found = self.with(false, |file, _| {
             let is_hole = |at: &usize| {
                 file.seen[*at..].starts_with(&[0; PAGE])

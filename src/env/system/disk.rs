@@ -94,6 +94,10 @@ impl Disk for SystemDisk {
         Ok(Arc::new(self.open_with(path, access, &options)?))
     }
 
+    fn create_new(&self, path: &str) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(Opened { cached: File::create_new(self.root.join(path))?, direct: None }))
+    }
+
     fn open(&self, path: &str, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         let opened = match self.open_with(path, access, options.read(true).write(true)) {

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::codec::fields::u32_at;
-use crate::env::disk::{Access, Disk, DiskFile, is_damage};
+use crate::env::disk::{Access, Disk, DiskFile, is_damage, retry_read};
 use crate::types::limits::FRAME_HEADER_MAX;
 use crate::types::{ClusterId, OpSeq, ServerId};
 use crate::wire::backup::{Ask, Part, Progress, Turn};
@@ -79,7 +79,7 @@ impl Backup {
         disk.make_dir(DIR)?;
         disk.sync_dir("")?;
         remove(&*disk, PATH_NEW)?;
-        let whole = match disk.open(PATH, Access::Cached) {
+        let whole = match retry_read(|| disk.open(PATH, Access::Cached)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) if is_damage(&error) => {
                 log::error!("{PATH} can no longer be opened; check the filesystem: {error}");
@@ -247,7 +247,7 @@ impl Reader {
         if length < HEADER_BYTES as u64 {
             return Ok(None);
         }
-        let found = match file.read(0, HEADER_BYTES) {
+        let found = match retry_read(|| file.read(0, HEADER_BYTES)) {
             Err(error) if is_damage(&error) => return Ok(None),
             found => found?,
         };
@@ -262,7 +262,7 @@ impl Reader {
     ///
     /// Returns I/O errors, except that unreadable sectors count as damage.
     pub(crate) fn next(&mut self) -> io::Result<Option<Part>> {
-        let payload = match self.payload() {
+        let payload = match retry_read(|| self.payload()) {
             Err(error) if is_damage(&error) => None,
             payload => payload?,
         };
@@ -471,6 +471,20 @@ mod tests {
         disk.flip(PATH, 20, 0);
         let file = disk.open(PATH, Access::Cached).unwrap();
         assert!(Reader::open(file).unwrap().is_none());
+    }
+
+    #[test]
+    fn a_read_error_does_not_make_a_backup_overwrite_its_parts() {
+        for call in 0.. {
+            let disk = SimDisk::new(1 << 30);
+            drop(written(&disk, 2));
+            let mut expected = read(&disk);
+            let open = || Backup::open(Arc::new(disk.clone()), CLUSTER);
+            let Some(opened) = disk.with_failing_reads(call..call + 1, open) else { break };
+            opened.or_else(|_| open()).unwrap().take(Turn::Next(part(9, None))).unwrap();
+            expected.push(part(9, None));
+            assert!(read(&disk) == expected, "call {call}");
+        }
     }
 
     #[test]

@@ -112,7 +112,8 @@ pub struct Store {
     lost: Mutex<Vec<ShardId>>,
     /// The number of previously intact shards that were found damaged or missing.
     damaged: AtomicU64,
-    /// Shards that may reappear after a crash, because the disk failed partway through a write.
+    /// Shards that may reappear after a restart, because the disk failed partway through a write,
+    /// or because the scan has kept a second copy.
     unsure: Mutex<HashSet<ShardId>>,
     /// Never locked during I/O, so that readers do not wait for the disk.
     identity: Mutex<Identity>,

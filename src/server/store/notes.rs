@@ -4,14 +4,15 @@
 
 use std::io;
 
-use crate::env::disk::{Access, Disk, is_damage};
+use crate::env::disk::{Access, Disk, is_damage, retry_read};
 
 /// The server never writes a longer note.
 const BYTES_MAX: u64 = 4096;
 
-/// Reads a note. Returns `None` if it is missing or the disk can no longer read it.
+/// Reads a note. Returns `None` if it is missing or repeated attempts cannot read it.
 pub(in crate::server) fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>> {
-    let bytes = disk.open(path, Access::Cached).and_then(|file| {
+    let bytes = retry_read(|| {
+        let file = disk.open(path, Access::Cached)?;
         let length = file.length()?.min(BYTES_MAX);
         file.read(0, length as usize)
     });

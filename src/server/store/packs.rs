@@ -17,7 +17,8 @@
 //! * Images consist of whole blocks, and a read stays within one image.
 //! * At most one segment accepts new images, and it accepts none after an append to it has failed.
 //! * A segment's tally counts every live image and every append in progress. The segment is removed
-//!   only when both counts are zero.
+//!   only when both counts are zero. A segment that the scan could not read in full has no tally.
+//! * A new segment never replaces a file, even one that the scan has missed.
 
 use std::collections::HashMap;
 use std::io;
@@ -101,12 +102,11 @@ impl Packs {
     }
 
     /// Takes over the segments that the scan found: their numbers, and how many images are alive in
-    /// each.
-    pub(super) fn adopt(&self, found: &[(u32, u32)]) {
+    /// each, if that is known.
+    pub(super) fn adopt(&self, found: &[(u32, Option<u32>)]) {
         let next_number = found.iter().map(|(number, _)| number + 1).max().unwrap_or(0);
-        let tallies = found.iter().map(|&(number, alive)| {
-            let tally = Tally { alive, ..Tally::default() };
-            (number, tally)
+        let tallies = found.iter().filter_map(|&(number, alive)| {
+            Some((number, Tally { alive: alive?, ..Tally::default() }))
         });
         *self.state.lock() = State { current: None, tallies: tallies.collect(), next_number };
     }
@@ -275,9 +275,14 @@ impl Packs {
 
     fn begin_segment(&self, state: &mut State) -> io::Result<Arc<Writing>> {
         assert!(state.current.is_none(), "the previous segment must be retired first");
-        let number = state.next_number;
-        state.next_number += 1;
-        let file = self.disk.create(&path(number), Access::Cached)?;
+        let (number, file) = loop {
+            let number = state.next_number;
+            state.next_number += 1;
+            match self.disk.create_new(&path(number)) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                created => break (number, created?),
+            }
+        };
         file.write(0, &segment::header(self.cluster, number))?;
         self.disk.sync_dir(PACKS)?;
         let (sync, is_failed) = (GroupSync::default(), AtomicBool::new(false));
@@ -356,6 +361,7 @@ pub(super) fn path(number: u32) -> String {
 mod tests {
     use super::*;
     use crate::env::sim::disk::SimDisk;
+    use crate::env::system::disk::SystemDisk;
 
     /// Fills the first segment with images of this length. Returns its file, and the number of
     /// appends that extended it.
@@ -382,6 +388,17 @@ mod tests {
         let (file, growths) = fill(2 * BLOCK);
         assert!(growths <= 7, "{growths} of 63");
         assert!(segment::is_sealed(&*file).unwrap(), "the seal is behind the zeros");
+    }
+
+    #[test]
+    fn a_new_segment_replaces_no_file_in_a_real_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(SystemDisk::new(dir.path()));
+        disk.make_dir(PACKS).unwrap();
+        std::fs::write(dir.path().join(path(0)), "unlisted").unwrap();
+        let record = Packs::new(disk, ClusterId(1)).append(&[7; BLOCK as usize]).unwrap();
+        assert_eq!(record.segment, 1);
+        assert_eq!(std::fs::read(dir.path().join(path(0))).unwrap(), b"unlisted");
     }
 
     #[test]

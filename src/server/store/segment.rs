@@ -43,6 +43,8 @@ const WINDOW: u64 = 1 << 20;
 pub(in crate::server) struct Contents {
     /// True if the segment ends with a seal.
     pub(in crate::server) is_sealed: bool,
+    /// True if a part could not be read, so the segment may have more images, or a seal.
+    pub(super) is_partly_unread: bool,
     /// The segment's images, in file order.
     pub(in crate::server) images: Vec<Image>,
     /// Non-zero byte ranges between the images, left by a crash or by damage.
@@ -116,16 +118,17 @@ pub(super) fn kill(file: &dyn DiskFile, records: &[Record]) -> io::Result<()> {
 pub(super) fn is_sealed(file: &dyn DiskFile) -> io::Result<bool> {
     let block = u64::from(BLOCK);
     let Some(last) = (file.length()? / block).checked_sub(1) else { return Ok(false) };
-    match file.read(last * block, BLOCK as usize) {
-        Err(error) if is_damage(&error) => Ok(false),
-        last => Ok(is_end_block(&last?, SEAL)),
-    }
+    Ok(is_end_block(&file.read(last * block, BLOCK as usize)?, SEAL))
 }
 
 /// Scans a segment. The data blocks are checked only if `deep` is true or the segment is unsealed.
 pub(in crate::server) fn scan(file: &dyn DiskFile, deep: bool) -> io::Result<Contents> {
     let block = u64::from(BLOCK);
-    let mut contents = Contents { is_sealed: is_sealed(file)?, ..Contents::default() };
+    let mut contents = Contents::default();
+    match is_sealed(file) {
+        Err(error) if is_damage(&error) => contents.is_partly_unread = true,
+        is_sealed => contents.is_sealed = is_sealed?,
+    }
     let mut end = file.length()? / block * block;
     if contents.is_sealed {
         end -= block;
@@ -136,6 +139,7 @@ pub(in crate::server) fn scan(file: &dyn DiskFile, deep: bool) -> io::Result<Con
     while let Some(next) = blocks.skip_hole(at) {
         at = next;
         let Some(bytes) = blocks.at(at)? else {
+            contents.is_partly_unread = true;
             contents.add_debris(at);
             at += block;
             continue;
@@ -143,7 +147,10 @@ pub(in crate::server) fn scan(file: &dyn DiskFile, deep: bool) -> io::Result<Con
         match Header::parse(&bytes) {
             Ok(header) if at + u64::from(header.image_bytes()) <= end => {
                 let state = match examine(&blocks, at, &header, deep) {
-                    Err(error) if is_damage(&error) => ImageState::BadHead(BadShard::Unreadable),
+                    Err(error) if is_damage(&error) => {
+                        contents.is_partly_unread = true;
+                        ImageState::BadHead(BadShard::Unreadable)
+                    }
                     state => state?,
                 };
                 contents.images.push(Image { offset: at, header, state });

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use super::{entry, id_of, if_possible, list};
+use super::{entry, id_of, if_possible, list, packed};
 use crate::codec::shard::BadShard;
 use crate::env::disk::{Access, Disk, is_damage};
 use crate::server::store::Store;
@@ -48,12 +48,20 @@ pub(super) fn list_directory(store: &Store, dir: &str) -> io::Result<()> {
             log::warn!("{path} is not a shard, or not in its directory; it is left alone");
             continue;
         };
-        if store.index.read().get_any(id).is_some() {
+        let known = store.index.read().get_any(id);
+        match known {
             // The shard was put into a pack while the filesystem had damaged this file.
-            store.files.forget(id);
-            if_possible(store.disk.remove(&path))?;
-        } else {
-            store.index.write().insert(id, Entry::unread(Place::File { inode: item.inode }));
+            Some(entry) if packed::is_intact(store, id, entry) => {
+                store.files.forget(id);
+                if_possible(store.disk.remove(&path))?;
+            }
+            // This file may be the only intact copy.
+            Some(_) => {
+                store.unsure.lock().insert(id);
+            }
+            None => {
+                store.index.write().insert(id, Entry::unread(Place::File { inode: item.inode }));
+            }
         }
     }
     if_possible(store.disk.sync_dir(dir))

@@ -34,7 +34,7 @@ pub(super) use self::large::open_by_name;
 use super::index::{Condition, Entry, Place};
 use super::{Store, files, heads, packs, segment};
 use crate::codec::shard::{HEADER_BYTES, Header};
-use crate::env::disk::{Access, DirItem, Disk, is_damage, is_full, is_read_only};
+use crate::env::disk::{Access, DirItem, Disk, is_damage, is_full, is_read_only, retry_read};
 use crate::env::random::{Random, SystemRandom};
 use crate::env::{knob, sometimes, task};
 use crate::types::ClusterId;
@@ -74,8 +74,8 @@ enum Work {
 /// The results that are not in the index.
 #[derive(Default)]
 pub(super) struct Found {
-    /// The segments, and how many images are alive in each.
-    pub(super) segments: Vec<(u32, u32)>,
+    /// The segments, and how many images are alive in each. A read error leaves that unknown.
+    pub(super) segments: Vec<(u32, Option<u32>)>,
     /// Damaged shards that could still be identified by their file name or their header.
     pub(super) lost: Vec<ShardId>,
     /// The number of lost shards that were once intact.
@@ -326,8 +326,10 @@ pub(super) fn peek_cluster(disk: &dyn Disk) -> io::Result<Option<ClusterId>> {
 
 /// Returns the first bytes of a file, or no bytes if it is damaged.
 fn read_first(disk: &dyn Disk, path: &str, bytes_max: u64) -> io::Result<Bytes> {
-    let file = disk.open(path, Access::Cached);
-    let first = file.and_then(|file| file.read(0, file.length()?.min(bytes_max) as usize));
+    let first = retry_read(|| {
+        let file = disk.open(path, Access::Cached)?;
+        file.read(0, file.length()?.min(bytes_max) as usize)
+    });
     match first {
         Err(error) if is_damage(&error) => Ok(Bytes::new()),
         first => first,
@@ -336,7 +338,7 @@ fn read_first(disk: &dyn Disk, path: &str, bytes_max: u64) -> io::Result<Bytes> 
 
 /// Lists a directory. A damaged directory counts as empty.
 pub(super) fn list(disk: &dyn Disk, dir: &str) -> io::Result<Vec<DirItem>> {
-    match disk.list(dir) {
+    match retry_read(|| disk.list(dir)) {
         Err(error) if is_damage(&error) => {
             log::error!(
                 "{dir} cannot be read, so its shards are lost until you check the filesystem: {error}"

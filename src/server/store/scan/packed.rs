@@ -1,7 +1,8 @@
 //! The scan of the pack segments.
 //!
 //! An unsealed segment is checked block by block, its torn images are marked dead, and then it is
-//! sealed, because a process never appends to a segment that another one started.
+//! sealed, because a process never appends to a segment that another one started. After a read
+//! error, the segment is neither cleaned up, sealed nor removed, because the error may pass.
 
 use std::io;
 
@@ -9,10 +10,11 @@ use super::{Found, entry, id_of, if_possible, list};
 use crate::codec::shard::BadShard;
 use crate::env::disk::{Access, Disk, is_damage};
 use crate::env::sometimes;
-use crate::server::store::Store;
 use crate::server::store::index::{Entry, Place, Record};
 use crate::server::store::packs::{self, PACKS};
 use crate::server::store::segment::{self, ImageState};
+use crate::server::store::{Store, check_image};
+use crate::wire::shards::ShardId;
 
 /// Returns the numbers of all segments, in ascending order.
 pub(super) fn segments(disk: &dyn Disk) -> io::Result<Vec<u32>> {
@@ -26,7 +28,7 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
     let path = packs::path(number);
     let opened = disk.open(&path, Access::Cached).and_then(|file| {
         if_possible(file.sync())?;
-        if !segment::is_sealed(&*file)? {
+        if !segment::is_sealed(&*file).unwrap_or(false) {
             // A sync of this segment may have failed in the process that wrote it.
             file.forget_pages(0)?;
         }
@@ -39,7 +41,7 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
                 "{path} cannot be read, so its shards are lost until you check the filesystem: {error}"
             );
             // Record the segment anyway, so that its number is not reused.
-            found.segments.push((number, 0));
+            found.segments.push((number, None));
             return Ok(());
         }
         opened => opened?,
@@ -47,8 +49,8 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
     for range in &contents.debris {
         log::warn!("{path}: bytes {} to {} are not a shard", range.start, range.end);
     }
-    // A segment with unrecognized data is never removed. The data may be damaged, or come from a
-    // newer release.
+    // The scan keeps a segment with unrecognized data, which may be damaged or come from a newer
+    // release.
     let (mut alive, mut torn, mut is_kept) = (0, Vec::new(), !contents.debris.is_empty());
     for image in &contents.images {
         let (id, record) = (id_of(&image.header), image.record(number));
@@ -61,9 +63,11 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
             ImageState::Dead => {}
             ImageState::Whole(_) => {
                 alive += 1;
-                let before =
-                    store.index.write().insert(id, entry(&image.header, Place::Pack(record)));
-                replace(disk, number, &mut alive, &mut torn, before, found)?;
+                match insert(store, id, entry(&image.header, Place::Pack(record)))? {
+                    Some(dead) if dead.segment == number => alive -= 1,
+                    Some(dead) => count_dead(found, dead),
+                    None => {}
+                }
             }
             ImageState::BadHead(BadShard::CutOff { .. }) => {
                 log::warn!("{path}: shard {} of stripe {} is cut off", id.index, id.stripe);
@@ -83,6 +87,10 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
             }
         }
     }
+    if contents.is_partly_unread {
+        found.segments.push((number, None));
+        return Ok(());
+    }
     if !torn.is_empty() {
         if_possible(segment::kill(&*file, &torn))?;
     }
@@ -96,32 +104,42 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
         // again.
         log::warn!("{path} stays without a seal: {error}");
     }
-    found.segments.push((number, alive));
+    found.segments.push((number, Some(alive)));
     Ok(())
 }
 
-/// Marks the older image as dead if a shard is found twice, which happens when a damaged shard was
-/// put again.
-fn replace(
-    disk: &dyn Disk,
-    number: u32,
-    alive: &mut u32,
-    torn: &mut Vec<Record>,
-    before: Option<Entry>,
-    found: &mut Found,
-) -> io::Result<()> {
-    let Some(Place::Pack(record)) = before.map(|entry| entry.place) else {
-        return Ok(());
+/// Adds an image to the index. A shard is found twice if it was put again while it was damaged or
+/// unreadable. If one image proves intact, the other is marked as dead and returned.
+fn insert(store: &Store, id: ShardId, later: Entry) -> io::Result<Option<Record>> {
+    let earlier = store.index.read().get_any(id);
+    let (kept, spare) = match earlier {
+        None => (later, None),
+        Some(earlier) if is_intact(store, id, later) => (later, Some(earlier.place)),
+        Some(earlier) if is_intact(store, id, earlier) => (earlier, Some(later.place)),
+        Some(_) => {
+            store.unsure.lock().insert(id);
+            (later, None)
+        }
     };
-    if record.segment == number {
+    store.index.write().insert(id, kept);
+    let Some(Place::Pack(record)) = spare else { return Ok(None) };
+    let file = store.disk.open(&packs::path(record.segment), Access::Cached);
+    if_possible(file.and_then(|file| segment::kill(&*file, &[record])))?;
+    Ok(Some(record))
+}
+
+/// Subtracts an image from the count of a segment that has already been scanned.
+fn count_dead(found: &mut Found, dead: Record) {
+    let segment = found.segments.iter_mut().find(|(number, _)| *number == dead.segment);
+    if let Some((_, Some(alive))) = segment {
         *alive -= 1;
-        torn.push(record);
-        return Ok(());
     }
-    let older = found.segments.iter_mut().find(|(segment, _)| *segment == record.segment);
-    if let Some((_, alive)) = older {
-        *alive -= 1;
-    }
-    let file = disk.open(&packs::path(record.segment), Access::Cached);
-    if_possible(file.and_then(|file| segment::kill(&*file, &[record])))
+}
+
+/// Returns true if the entry is a packed image that can be read in full and matches its checksums.
+pub(super) fn is_intact(store: &Store, id: ShardId, entry: Entry) -> bool {
+    let Place::Pack(record) = entry.place else { return false };
+    let file = store.disk.open(&packs::path(record.segment), Access::Cached);
+    let image = file.and_then(|file| file.read(record.offset.into(), record.length as usize));
+    image.is_ok_and(|image| check_image(id, store.cluster, &image).is_ok())
 }

@@ -1,9 +1,10 @@
-//! Tests of a store that is still scanning, and of its cache of heads.
+//! Tests of a store that is still scanning, of its cache of heads, and of read errors in a scan.
 
 use std::sync::Arc;
 
 use super::super::tests::*;
 use super::*;
+use crate::env::disk::READ_ATTEMPTS;
 use crate::env::sim::disk::SimDisk;
 use crate::server::store::Identity;
 use crate::types::ServerId;
@@ -293,4 +294,85 @@ fn after_a_failed_scan_a_start_waits_for_the_whole_scan() {
     disk.mend();
     assert!(start(&disk).1.is_none());
     assert!(start(&disk).1.is_some(), "the failure is forgotten");
+}
+
+/// Starts a store on a copy of the disk once for each reading call of a start. That call is the
+/// first of `errors` that fail. `check` gets the store, and the disk, which is healthy again.
+fn after_each_read_error(original: &SimDisk, errors: u64, check: impl Fn(Store, &SimDisk)) {
+    for call in 0.. {
+        let disk = original.copy();
+        let start = || Store::open(Arc::new(disk.clone()), CLUSTER, None);
+        let Some(started) = disk.with_failing_reads(call..call + errors, start) else { break };
+        check(started.unwrap_or_else(|_| open(&disk)), &disk);
+    }
+}
+
+#[test]
+fn read_errors_at_a_start_destroy_no_shard() {
+    let (original, store) = empty_store();
+    put_all(&store, [1, 2], SMALL);
+    put_all(&store, [3], LARGE);
+    store.save_heads().unwrap();
+    // The second segment has no seal, and the second large shard is not in the cache.
+    let store = open(&original);
+    put_all(&store, [4, 5], SMALL);
+    put_all(&store, [6], LARGE);
+    let new = image(7, SMALL);
+    // Longer runs of errors outlast the retries, and reach past a segment's first block.
+    for errors in [1, READ_ATTEMPTS, 4] {
+        after_each_read_error(&original, errors, |store, disk| {
+            store.put(id(7), &new).unwrap();
+            store.delete(&[id(2), id(5)]);
+            let store = open(disk);
+            for stripe in [1, 3, 4, 6, 7] {
+                let verdict = store.verify(id(stripe), true);
+                assert!(matches!(verdict, Verdict::Present { .. }), "{stripe}, {errors} errors");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_read_error_does_not_reset_the_identity() {
+    let (disk, store) = empty_store();
+    let held = Identity { deleting_held: true, ..store.identity() };
+    store.set_identity(held).unwrap();
+    after_each_read_error(&disk, 1, |store, _| assert_eq!(store.identity(), held));
+}
+
+#[test]
+fn an_unread_seal_does_not_turn_bit_rot_into_a_torn_shard() {
+    let (disk, store) = empty_store();
+    put_all(&store, [1], SMALL);
+    drop(open(&disk));
+    disk.flip(&packs::path(0), SMALL / 2, 0);
+    after_each_read_error(&disk, 1, |_, disk| assert!(open(disk).remains(id(1)).is_ok()));
+}
+
+#[test]
+fn the_intact_one_of_two_packed_copies_survives() {
+    for rotten in [0, 1] {
+        let (disk, store) = empty_store();
+        put_all(&store, [1], SMALL);
+        drop(open(&disk));
+        disk.break_inode(&packs::path(0), libc::EIO);
+        put_all(&open(&disk), [1], SMALL);
+        drop(open(&disk));
+        disk.mend();
+        disk.flip(&packs::path(rotten), SMALL / 2, 0);
+        after_each_read_error(&disk, 1, |_, disk| assert!(open(disk).image(id(1)).is_ok()));
+    }
+}
+
+#[test]
+fn a_file_is_not_removed_in_favour_of_a_damaged_packed_copy() {
+    let (disk, store) = empty_store();
+    put_all(&store, [1], LARGE);
+    disk.break_inode(&path(1), libc::EIO);
+    put_all(&open(&disk), [1], LARGE);
+    drop(open(&disk));
+    disk.mend();
+    disk.flip(&packs::path(0), LARGE / 2, 0);
+    assert_eq!(open(&disk).delete(&[id(1)]), [], "the file will bring the shard back");
+    assert_whole(&open(&disk), id(1), &image(1, LARGE));
 }
