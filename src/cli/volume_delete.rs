@@ -1,16 +1,18 @@
 //! `okapifs volume delete`: removes a volume with its files and its snapshots.
 
 use std::convert::Infallible;
-use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use rustix::io::Errno;
 
 use super::options::consent;
+use crate::env::system::beneath::{Dir, PathError};
 use crate::env::task;
-use crate::host::config::find;
+use crate::host::config::find::{self, Cluster};
 use crate::host::text::print;
 use crate::node::locked_volume;
 use crate::tools::admin::volumes::Volume;
@@ -22,6 +24,8 @@ use crate::wire::containers;
 
 /// How often the deletion of an encrypted volume is announced again.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
+/// The filesystem type that statfs(2) reports for FUSE.
+const FUSE_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 
 /// Delete a volume with all its files and snapshots.
 ///
@@ -42,17 +46,10 @@ pub(super) fn run(
     cluster: Option<&str>,
 ) -> anyhow::Result<()> {
     let id = VolumeId::of(find::directory_of(path)?);
-    let real = path.canonicalize().with_context(|| format!("{} cannot be read", path.display()))?;
-    let (shown, device) = (path.display(), fs::metadata(&real)?.dev());
-    let is_mountpoint = real
-        .parent()
-        .is_none_or(|parent| fs::metadata(parent).is_ok_and(|parent| parent.dev() != device));
+    let shown = path.display();
     ensure!(id != VolumeId::ROOT, "{shown} is the root volume, which cannot be deleted");
-    ensure!(
-        !is_mountpoint,
-        "{shown} is a mountpoint: name the volume on a mount of the directory above it"
-    );
     let cluster = find::cluster_of(path, cluster)?;
+    let target = Target::open(path, id, &cluster)?;
     admin::run(&cluster, async |admin| {
         let volumes = Volume::all(admin).await?;
         let Some(volume) = volumes.iter().find(|volume| volume.status.id == id) else {
@@ -79,13 +76,17 @@ pub(super) fn run(
         delete_snapshots(admin, id, name).await?;
         announce(admin, id).await?;
         let removal = async {
-            if volume.sealing() == Some(Sealing::ContentsAndNames)
-                && locked_volume::empty(&cluster, id).await?
-            {
-                return fs::remove_dir(&real).with_context(|| failed(&real));
-            }
-            let root = real.clone();
-            task::blocking(move || remove_tree(&root, device)).await?
+            let is_empty = volume.sealing() == Some(Sealing::ContentsAndNames)
+                && locked_volume::empty(&cluster, id).await?;
+            let removed = task::blocking(move || {
+                if !is_empty {
+                    target.empty()?;
+                }
+                target.remove()
+            });
+            removed.await?.with_context(|| {
+                format!("{shown} was not fully deleted; fix the cause and run the command again")
+            })
         };
         tokio::select! {
             removed = removal => removed,
@@ -126,37 +127,60 @@ async fn delete_snapshots(admin: &Admin, volume: VolumeId, path: &str) -> anyhow
     Ok(())
 }
 
-/// Like `rm -r --one-file-system`.
-fn remove_tree(root: &Path, device: u64) -> anyhow::Result<()> {
-    let (progress, mut removed) = (print::Status::new(), 0);
-    // A directory is visited twice: first to empty it, and then to remove it.
-    let mut pending = vec![(root.to_owned(), false)];
-    while let Some((dir, is_emptied)) = pending.pop() {
-        if is_emptied {
-            fs::remove_dir(&dir).with_context(|| failed(&dir))?;
-            continue;
-        }
-        let found = fs::symlink_metadata(&dir).with_context(|| failed(&dir))?;
-        ensure!(
-            found.is_dir() && found.dev() == device,
-            "another filesystem is mounted at {}: unmount it first",
-            dir.display()
-        );
-        pending.push((dir.clone(), true));
-        for entry in fs::read_dir(&dir).with_context(|| failed(&dir))? {
-            let entry = entry.with_context(|| failed(&dir))?;
-            if entry.file_type()?.is_dir() {
-                pending.push((entry.path(), false));
-            } else {
-                fs::remove_file(entry.path()).with_context(|| failed(&entry.path()))?;
-                removed += 1;
-                progress.show(format_args!("removed {removed} files"));
-            }
-        }
-    }
-    Ok(())
+/// A volume's directory and its parent. Both stay open, because a user can replace any part of the
+/// path with a symbolic link while the command runs.
+struct Target {
+    id: VolumeId,
+    parent: Dir,
+    name: OsString,
+    dir: Dir,
 }
 
-fn failed(path: &Path) -> String {
-    format!("{} cannot be removed; fix that and run the command again", path.display())
+impl Target {
+    /// Opens `path`, and checks that it still leads to this volume of this cluster.
+    fn open(path: &Path, id: VolumeId, cluster: &Cluster) -> anyhow::Result<Self> {
+        let shown = path.display();
+        let real = path.canonicalize().with_context(|| format!("{shown} cannot be read"))?;
+        let mountpoint = || {
+            format!("{shown} is a mountpoint: name the volume on a mount of the directory above it")
+        };
+        let (parent, name) = real.parent().zip(real.file_name()).with_context(mountpoint)?;
+        let parent = Dir::open(parent)?;
+        let dir = match parent.dir(name) {
+            Err(error) if error.is(Errno::XDEV) => bail!(mountpoint()),
+            dir => dir?,
+        };
+        // The owner of a local directory can give it the extended attributes of a volume.
+        ensure!(
+            rustix::fs::fstatfs(&dir)?.f_type == FUSE_MAGIC,
+            "{shown} is not on an OkapiFS mount"
+        );
+        let ours = cluster.credentials.identity().cluster.to_string();
+        ensure!(
+            dir.attribute("", "user.okapifs.cluster")?.is_none_or(|found| found == ours)
+                && is_volume(&dir, id)?,
+            "{shown} has just been replaced, so nothing was deleted"
+        );
+        Ok(Self { id, parent, name: name.to_owned(), dir })
+    }
+
+    fn empty(&self) -> Result<(), PathError> {
+        let (progress, removed) = (print::Status::new(), AtomicU64::new(1));
+        self.dir.empty(&|| {
+            progress
+                .show(format_args!("removed {} files", removed.fetch_add(1, Ordering::Relaxed)));
+        })
+    }
+
+    /// Removes the emptied directory.
+    fn remove(self) -> anyhow::Result<()> {
+        let Self { id, parent, name, dir } = self;
+        drop(dir);
+        ensure!(is_volume(&parent.dir(&name)?, id)?, "the volume has been renamed");
+        Ok(parent.remove(&name, true)?)
+    }
+}
+
+fn is_volume(dir: &Dir, id: VolumeId) -> Result<bool, PathError> {
+    Ok(dir.number("", "user.okapifs.ino")? == Some(id.directory().0))
 }

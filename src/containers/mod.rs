@@ -9,7 +9,6 @@
 //! | `volumes` | creates, finds, grows and deletes volumes |
 //! | `options` | checks the names and options that users give |
 //! | `mount` | starts, repairs and upgrades a mount |
-//! | `purge` | removes the files of a deleted volume |
 //! | `calls` | sockets, deadlines and errors for both protocols |
 //! | [`plugin`] | the volume plugin for Docker and Podman |
 //! | `csi` | the CSI driver on each Kubernetes node |
@@ -23,5 +22,4 @@ pub(crate) mod kubernetes;
 mod mount;
 mod options;
 pub(crate) mod plugin;
-mod purge;
 mod volumes;

@@ -15,7 +15,6 @@ use rustix::io::Errno;
 use super::calls::{Error, InProgress, repeat};
 use super::mount::SharedMount;
 use super::options::is_name;
-use super::purge;
 use crate::env::system::beneath::{Dir, if_there};
 use crate::host::config::find::Cluster;
 use crate::tools::admin::{self, payload};
@@ -192,7 +191,7 @@ impl Volumes {
         if let Some(dir) = if_there(home.dir(&volume.name))?
             && inode(&dir)? == volume.directory
         {
-            purge::empty(&dir)?;
+            dir.empty(&|| {})?;
             if_there(home.remove(volume.name.as_ref(), true))?;
             log::info!("the volume {} is deleted", volume.name);
         }

@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::cluster::{Cluster, OKAPIFS, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
 use crate::common::files::Random;
+use crate::common::mounts::shell;
 use crate::common::runner::tests;
 use crate::common::{stays, wait_for};
 use serde_json::Value;
@@ -29,6 +30,8 @@ tests![
     other_mounts_see_a_new_volume_at_once,
     files_are_counted,
     a_volume_is_deleted_with_its_snapshots,
+    deleting_a_volume_follows_no_link_that_appears_meanwhile,
+    deleting_a_volume_spares_other_filesystems_and_reaches_any_depth,
     writes_wait_for_copies_and_health_says_so,
 ];
 
@@ -324,6 +327,51 @@ fn writes_wait_for_copies_and_health_says_so() {
     assert!(why().contains("it can lose any 2 servers"), "{}", why());
     cluster.sync();
     cluster.assert_clean();
+}
+
+fn deleting_a_volume_follows_no_link_that_appears_meanwhile() {
+    const FILES: usize = 300;
+    let cluster = Cluster::new(3, 2, 1);
+    let (home, outside) = (cluster.mnt().join("home"), cluster.scratch().join("outside"));
+    fs::create_dir(&home).expect("made");
+    let (volume, kept) = (create(&cluster, "home/volume", &[]), outside.join("volume"));
+    fs::create_dir_all(&kept).expect("made");
+    for dir in [&volume, &kept] {
+        shell(dir, &format!("seq {FILES} | xargs touch"));
+    }
+    let first = fs::read_dir(&volume).expect("listed").flatten().next().expect("a file").path();
+    let mut delete = Command::new(OKAPIFS)
+        .args(["volume", "delete", "--yes"])
+        .arg(&volume)
+        .spawn()
+        .expect("started");
+    wait_for("the deletion to begin", 3 * SOON, || (!first.exists()).then_some(()));
+    send(delete.id(), libc::SIGSTOP);
+    let moved = cluster.mnt().join("moved");
+    let swapped =
+        fs::rename(&home, &moved).and_then(|()| std::os::unix::fs::symlink(&outside, &home));
+    send(delete.id(), libc::SIGCONT);
+    let status = delete.wait().expect("ended");
+    swapped.expect("swapped");
+    assert_eq!(fs::read_dir(&kept).expect("listed").count(), FILES);
+    assert!(status.success() && !moved.join("volume").exists());
+}
+
+fn deleting_a_volume_spares_other_filesystems_and_reaches_any_depth() {
+    let cluster = Cluster::new(3, 2, 1);
+    let volume = create(&cluster, "volume", &[]);
+    shell(&cluster.mnt(), "mkdir kept volume/bound && touch kept/file");
+    // This path is longer than PATH_MAX.
+    shell(&volume, &format!("mkdir -p {}", format!("{}/", "d".repeat(50)).repeat(100)));
+    let delete = || cluster.okapifs(&["volume", "delete", "--yes", &volume.to_string_lossy()]);
+    // A bind mount has the same device number as the volume.
+    shell(&cluster.mnt(), "mount --bind kept volume/bound");
+    let refusal = text(&delete());
+    shell(&volume, "umount --lazy bound");
+    assert!(refusal.contains("bound: another filesystem is mounted"), "{refusal}");
+    let output = delete();
+    assert!(output.status.success(), "{}", text(&output));
+    assert!(!volume.exists() && cluster.mnt().join("kept/file").exists());
 }
 
 fn a_volume_is_deleted_with_its_snapshots() {

@@ -15,7 +15,6 @@ use super::claim_mounts::{ClaimMounts, Locked, sync};
 use super::claims::Claims;
 use super::copy_tree::copy_tree;
 use crate::containers::calls::Error;
-use crate::containers::purge;
 use crate::wire::claims::{Change, Source, Stage, Volume};
 
 /// Each copy has two mounts, so further ones wait.
@@ -103,7 +102,7 @@ impl Copies {
             }
         };
         let snapshot = from.start(&original, &format!("snapshot={},{OPTIONS}", source.snapshot))?;
-        purge::empty(&target)?;
+        target.empty(&|| {})?;
         copy_tree(&snapshot, &target).map_err(|error| match error.is(Errno::NAMETOOLONG) {
             true => Error::Invalid(PATH_TOO_LONG.to_owned()),
             false => error.into(),

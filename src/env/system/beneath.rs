@@ -13,11 +13,9 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use parking_lot::Mutex;
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags, ResolveFlags};
 use rustix::io::Errno;
 
-use super::side_by_side::side_by_side;
 use crate::env::random::{Random, SystemRandom};
 
 /// Opens a directory without the right to list it. O_DIRECTORY starts an automount, O_PATH alone
@@ -263,33 +261,6 @@ impl Dir {
             Err(Errno::INVAL | Errno::NOTSUP | Errno::NOSYS) => self.move_to(name, to, new),
             moved => moved.map_err(to.error(new)),
         }
-    }
-
-    /// Removes a name recursively, and calls `removed` for each file below it.
-    pub(crate) fn remove_all(
-        &self,
-        name: &OsStr,
-        removed: &(dyn Fn() + Sync),
-    ) -> Result<(), PathError> {
-        if !self.metadata(name)?.is_dir() {
-            return self.remove(name, false);
-        }
-        let emptied = Mutex::new(Vec::new());
-        side_by_side([PathBuf::from(name)], |below| {
-            let (dir, mut deeper) = (self.dir(&below)?, Vec::new());
-            for (name, is_directory) in dir.names()? {
-                match is_directory {
-                    true => deeper.push(below.join(name)),
-                    false => dir.remove(&name, false).map(|()| removed())?,
-                }
-            }
-            emptied.lock().push(below);
-            Ok(deeper)
-        })?;
-        emptied.into_inner().iter().rev().try_for_each(|below| {
-            let (parent, name) = self.parent_of(below)?;
-            parent.remove(name, true)
-        })
     }
 
     /// Returns the parent directory of `below`, and the last component of `below`.

@@ -19,6 +19,7 @@ pub(crate) mod panics;
 mod port;
 pub(crate) mod priority;
 pub(crate) mod proc;
+mod purge;
 pub(crate) mod recovery;
 pub(crate) mod renewal;
 pub mod rpc;
