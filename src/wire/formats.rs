@@ -97,22 +97,33 @@ pub(crate) fn check_handover(formats: &[(&str, Format)]) {
     let table =
         fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/src/node/mount/formats.table"));
     let table = table.expect("the table can be read");
-    let is_listed =
-        |format: &[(&str, Format)]| table.lines().any(|line| broken(line, format).is_empty());
-    let unlisted = formats.chunks(1).filter(|format| !is_listed(format)).flatten();
-    let lines: String = unlisted.map(|(name, format)| format.line(name, None) + "\n").collect();
-    assert!(
-        lines.is_empty(),
-        "src/node/mount/formats.table lacks these lines:\n{lines}\
-         Add the line of a new format. A released format must not change: see docs/internals/formats.md."
-    );
+    for format @ (name, current) in formats {
+        let is_own = |line: &&str| name_in(line) == Some(name);
+        let own: Vec<&str> = table.lines().filter(is_own).collect();
+        assert!(
+            broken(&own.join("\n"), std::slice::from_ref(format)).is_empty(),
+            "{name} no longer matches src/node/mount/formats.table.\n\
+             A released format must not change: see docs/internals/formats.md."
+        );
+        // Without this line, nothing would guard the newest variants after their release.
+        let line = current.line(name, None);
+        assert!(
+            own.contains(&line.as_str()),
+            "add this line to src/node/mount/formats.table, under `level {}`:\n{line}",
+            Levels::OURS.newest
+        );
+    }
+}
+
+/// Returns the name of the format that a line describes.
+fn name_in(line: &str) -> Option<&str> {
+    Some(line.split("; ").next()?.split_once(' ')?.1)
 }
 
 /// Returns the lines of released levels that no longer describe their format.
 fn broken<'a>(released: &'a str, formats: &[(&str, Format)]) -> Vec<&'a str> {
     let holds = |line: &str| {
-        let mut fields = line.split("; ");
-        let (_, name) = fields.next()?.split_once(' ')?;
+        let (name, fields) = (name_in(line)?, line.split("; ").skip(1));
         let limit = |field: &str| {
             let (of, count) = field.split_once(' ')?;
             Some((of.to_owned(), count.parse().ok()?))

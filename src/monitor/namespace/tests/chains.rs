@@ -5,7 +5,7 @@ use crate::monitor::namespace::command::Proposal;
 
 impl World {
     /// Applies a chain of client 0 in the slots from `slot` on, and returns each link's error.
-    fn chain(&mut self, slot: u16, ops: &[Op]) -> Vec<Option<Errno>> {
+    pub(super) fn chain(&mut self, slot: u16, ops: &[Op]) -> Vec<Option<Errno>> {
         let link = |(op, slot): (&Op, u16)| Proposal::Mutate {
             mutation: Box::new(Mutation { slot: Slot(slot), seq: SlotSeq(1), op: op.clone() }),
             removes: Vec::new(),

@@ -7,17 +7,22 @@ use crate::types::{Limit, Sealing};
 use crate::wire::claims::{Change, Hold, NewVolume, Stage, Volume};
 use crate::wire::containers::{Change as ContainerChange, Settings};
 
-fn change(directory: Ino, change: Change) -> Action {
+pub(super) fn change(directory: Ino, change: Change) -> Action {
     Action::Claim { client: "a".to_owned(), directory, change }
 }
 
-fn sized(bytes: u64) -> Settings {
+pub(super) fn sized(bytes: u64) -> Settings {
     let mut settings = Settings::default();
     settings.policy.bytes_max = Some(Limit::AtMost(bytes));
     settings
 }
 
-fn copy(directory: Ino, settings: Settings, source: Ino, snapshot: Option<&str>) -> Action {
+pub(super) fn copy(
+    directory: Ino,
+    settings: Settings,
+    source: Ino,
+    snapshot: Option<&str>,
+) -> Action {
     let source = Some((source, snapshot.map(str::to_owned)));
     change(
         directory,
@@ -29,7 +34,12 @@ fn found(world: &World, name: &str) -> Option<Volume> {
     claims::list(&world.store, "a", Some(name), world.now()).unwrap().unwrap().pop()
 }
 
-fn take(world: &mut World, directory: Ino, generation: u64, nonce: u64) -> Option<SessionId> {
+pub(super) fn take(
+    world: &mut World,
+    directory: Ino,
+    generation: u64,
+    nonce: u64,
+) -> Option<SessionId> {
     let client = query::session(&world.store, world.session(0)).unwrap().unwrap().client;
     let hold = Hold { directory, generation, nonce, node: "node".to_owned() };
     assert_eq!(Hold::parse(&hold.to_string()).as_ref(), Some(&hold));

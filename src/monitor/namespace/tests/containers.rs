@@ -13,7 +13,10 @@ const TOKEN: TokenHash = TokenHash([7; 32]);
 
 /// Returns a world, and a directory whose volumes the clients `a` and `b` may manage.
 pub(super) fn with_home() -> (World, Ino) {
-    let mut world = World::with_history();
+    add_home(World::with_history())
+}
+
+pub(super) fn add_home(mut world: World) -> (World, Ino) {
     let home = world.directory(Ino::ROOT, "home");
     let policy = ClientPolicy { admin: false, ..ClientPolicy::default() };
     let grant =

@@ -5,10 +5,13 @@
 
 use xxhash_rust::xxh3::Xxh3;
 
+use super::claims::{change, copy, sized, take};
+use super::containers::add_home;
 use super::model::{Run, STEPS};
 use super::*;
 use crate::monitor::namespace::trust::TrustAction;
 use crate::types::{MonitorGrant, MonitorId};
+use crate::wire::claims::Change;
 use crate::wire::locks::SetLock;
 use crate::wire::trust::Enrolling;
 
@@ -20,14 +23,15 @@ struct Release {
     of_crowd: u64,
 }
 
-const RELEASES: [Release; 3] = [
+const RELEASES: [Release; 4] = [
     Release { level: 2, of_model: 0xa993_db58_5a81_4db5, of_crowd: 0x5bb8_577d_4b69_b091 },
     Release { level: 3, of_model: 0xa0c0_34f2_a39c_d634, of_crowd: 0xfae1_4e05_afb7_c07c },
     Release { level: 4, of_model: 0xaf0e_4e9f_e667_5a22, of_crowd: 0x1251_8062_82d4_2697 },
+    Release { level: 5, of_model: 0x3c4c_ac9c_a4a5_566a, of_crowd: 0x0dd3_2283_91d8_ca7a },
 ];
 
-/// The fingerprints of the log with snapshots, at levels 3 and 4.
-const OF_HISTORY: [u64; 2] = [0x640e_8741_f948_5741, 0x3412_21a7_da55_5292];
+/// The fingerprints of the log with snapshots, at levels 3 to 5.
+const OF_HISTORY: [u64; 3] = [0x640e_8741_f948_5741, 0x3412_21a7_da55_5292, 0x8ed5_49ae_5a36_0235];
 
 fn released(level: u32) -> Program {
     Program { release: "0.1.0".to_owned(), level }
@@ -71,7 +75,7 @@ fn random_actions_write_the_same_state_as_in_each_release() {
 
 #[test]
 fn snapshots_keep_the_same_records_as_in_each_release() {
-    let found = [3, 4].map(of_history);
+    let found = [3, 4, 5].map(of_history);
     assert_eq!(found, OF_HISTORY, "{found:#x?}");
 }
 
@@ -87,6 +91,46 @@ fn of_history(level: u32) -> u64 {
         };
         run.world.act(action);
     })
+}
+
+/// The random actions include none of these commands.
+#[test]
+fn claims_chains_and_delegations_write_the_same_state_as_at_level_5() {
+    let mut world = World::of(released(5), 1);
+    world.act(Action::RaiseFeatureLevel(5));
+    let (mut world, home) = add_home(world);
+    claim_and_its_clone(&mut world, home);
+
+    let ino = world.file(0, "file");
+    let ops = [Op::Acquire { ino }, truncate(ino, 7), Op::HoldLocks { ino }];
+    assert_eq!(world.chain(10, &ops), [None; 3]);
+    let (kind, range, mode) = (LockKind::Flock, LockRange::WHOLE, Some(LockMode::Exclusive));
+    let locks = vec![LockRequest { ino, kind, owner: LockOwner(1), pid: 1, range, mode }];
+    world.op(0, Op::ReturnLocks { ino, locks }).unwrap();
+
+    let changes = VolumeChanges { files_max: Some(Limit::AtMost(999)), ..VolumeChanges::default() };
+    world.act(Action::SetVolume { directory: Ino::ROOT, changes });
+    let dir = world.directory(Ino::ROOT, "directory");
+    for op in [Op::HoldAttrs { dir }, Op::ReserveInodes { dir }, Op::ReturnInodes] {
+        world.op(0, op).unwrap();
+    }
+    let found = fingerprint(&world.log);
+    assert_eq!(found, 0xbfa1_d626_8ebe_dfec, "{found:#x}");
+}
+
+fn claim_and_its_clone(world: &mut World, home: Ino) {
+    let [claim, clone] = ["claim", "clone"].map(|name| world.directory(home, name));
+    world.done(change(claim, Change::Create(Box::default())));
+    world.done(change(claim, Change::Bind("default/claim".to_owned())));
+    take(world, claim, 1, 1).unwrap();
+    world.done(change(claim, Change::SetRecallable { generation: 1, is_recallable: true }));
+    world.done(change(claim, Change::Recall { generation: 1 }));
+    world.done(change(claim, Change::CreateSnapshot("k8s-nightly".to_owned())));
+    world.done(change(claim, Change::DeleteSnapshot("k8s-nightly".to_owned())));
+    world.done(copy(clone, sized(1 << 20), claim, None));
+    take(world, clone, 1, 2).unwrap();
+    world.done(change(clone, Change::Filled { generation: 1 }));
+    world.done(change(clone, Change::Discard));
 }
 
 #[test]
