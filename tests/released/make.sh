@@ -1,16 +1,19 @@
 #!/usr/bin/env bash
 # Makes a small cluster with a released program and packs its directory:
 #     tests/released/make.sh PROGRAM NAME       writes NAME.tar.gz and NAME.list beside this file
+# PROGRAM needs the Cargo feature `kubernetes`.
 # `tests/system/released.rs` has today's program open it. What a release has stored once must open in every
 # later one, so an archive that is here stays as it is; a new release adds its own.
 set -eu
-# The volume plugin uses fixed paths, and the archive must not name the machine that made it.
+# The volume plugin uses fixed paths, and the archive must not name the machine that made it. The Kubernetes driver enters the
+# namespaces of process 1, and moves its mounts into the root cgroups if it can see them.
 if [ "$(uname -n)" != released ]; then
     # shellcheck disable=SC2016 # The inner shell expands its arguments.
-    exec unshare --mount --uts sh -ec 'hostname released; exec "$@"' sh "$0" "$@"
+    exec unshare --uts --net --pid --kill-child --mount-proc sh -ec 'hostname released; ip link set lo up; exec "$@"' sh "$0" "$@"
 fi
 mount -t tmpfs none /run
 mount -t tmpfs none /var/lib
+mount -t tmpfs none /sys/fs/cgroup
 [ ! -e /etc/machine-id ] || mount --bind /dev/null /etc/machine-id
 hash getfattr # Without it, the list would lack the extended attributes.
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -71,6 +74,44 @@ kill $! && wait
 findmnt -rn -t fuse.okapifs -o TARGET | grep ^/run/ | xargs umount
 noise 7 2000 > containers/database/table
 
+# From here on, small files go to fast servers.
+for _ in 1 2 3; do "$program" server add --fast "$cluster"; done
+until [ "$("$program" where files/fast | grep -c ', fast)')" -ge 2 ]; do
+    sleep 1
+    noise 8 3000 | dd of=files/fast conv=fsync status=none
+done 2> /dev/null
+
+# These print Protocol Buffers with octal escapes. A message must be shorter than 128 bytes.
+sized() { printf '\\0%03o%s' "$(printf %b "$1" | wc -c)" "$1"; }
+field() { printf '\\0%03o%s' $(($1 * 8 + 2)) "$(sized "$2")"; }
+number() { printf '\\0%03o' $(($1 * 8)) "$2"; }
+# Calls the Kubernetes driver: grpc SOCKET METHOD MESSAGE
+grpc() {
+    printf '\0\0\0\0%b' "$(sized "$3")" |
+        curl --silent --show-error --noproxy '*' --http2-prior-knowledge --unix-socket "$1" --header content-type:application/grpc \
+            --data-binary @- --output /dev/null --dump-header "$scratch/reply" "http://localhost/$2"
+    grep -q '^grpc-status: 0' "$scratch/reply" || { cat "$scratch/reply" >&2; return 1; }
+}
+
+# An exclusive claim that one pod has used, and a snapshot of its earlier contents.
+controller=/var/lib/okapifs-csi/controller/csi.sock node=/var/lib/kubelet/plugins/okapifs/csi.sock pod=/run/pod
+mkdir -p "$scratch/secret" /var/lib/kubelet/plugins_registry
+echo "$monitor" > "$scratch/secret/address"
+"$program" token new --role client --reusable --volumes /containers --cluster "$cluster" > "$scratch/secret/token"
+"$program" csi node --name first --secret "$scratch/secret" &
+until [ -S $node ] && grpc $controller okapifs.v1.Claims/List ''; do sleep 1; done
+capability=$(field 2 '')$(field 3 "$(number 1 1)")
+grpc $controller okapifs.v1.Claims/Provision "$(field 1 "$(field 1 exclusive)$(field 3 "$capability")")$(field 2 default/data)$(number 3 1)"
+grpc $controller okapifs.v1.Claims/Bind "$(field 1 exclusive)$(field 2 default/data)"
+grpc $node csi.v1.Node/NodePublishVolume "$(field 1 exclusive)$(field 4 $pod)$(field 5 "$capability")"
+echo 'before the snapshot' > $pod/table
+grpc $controller okapifs.v1.Claims/CreateSnapshot "$(field 1 exclusive@k8s-nightly)"
+echo 'after the snapshot' > $pod/table
+grpc $node csi.v1.Node/NodeUnpublishVolume "$(field 1 exclusive)$(field 2 $pod)"
+while [ -e /run/okapifs-csi/claims/exclusive ]; do sleep 1; done
+kill $! && wait
+findmnt -rn -t fuse.okapifs -o TARGET | grep ^/run/ | xargs umount
+
 # The mirror is one rename, one new file and one removal behind. A protected snapshot holds the removed file.
 "$program" volume create protected --cluster "$cluster" > /dev/null
 "$program" volume set protected --history off --cluster "$cluster"
@@ -116,9 +157,10 @@ last='the last change'
 mkdir "volume/$last"
 cd /
 "$program" sync "$mnt" > /dev/null
-"$here/list.sh" "$mnt" "${volumes[@]}" protected > "$here/$name.list"
+"$here/list.sh" "$mnt" "${volumes[@]}" protected containers/exclusive > "$here/$name.list"
 umount "$mnt"
-for server in "$cluster"/server-*; do
+# Fast servers keep no backup.
+for server in "$cluster"/server-{1..3}; do
     until grep -qsF "$last" "$server/backup/metadata"; do sleep 1; done
 done
 "$program" down "$cluster" > /dev/null

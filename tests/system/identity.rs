@@ -209,7 +209,7 @@ pub(crate) fn run_commands_with_labels(founder: &Path, program: &Path) {
         room.labels.keys().for_each(|id| drop(success(room.on(id, "down").arg(id))));
         room.program = program.to_owned();
         room.labels.keys().for_each(|id| room.start(id));
-        room.wait_until_said("status", "health ok  level 5");
+        room.wait_until_said("status", &format!("health ok  level {}", crate::released::LEVEL));
     }
     ["two", "three", "four"].iter().for_each(|id| room.wait_until_known(id));
 

@@ -7,14 +7,16 @@
 //! cluster renews them when it starts after a long time.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::Write;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::thread;
 use std::time::Duration;
+
+use rustix::fs::{FlockOperation, fcntl_lock};
 
 use crate::common::cluster::{
     Cluster, DETECTION, OKAPIFS, install, is_okapifs, send, status_of, success, text,
@@ -22,17 +24,17 @@ use crate::common::cluster::{
 use crate::common::daemons::{Mount, need_resend};
 use crate::common::files::{assert_same, copy, make_tree};
 use crate::common::load;
-use crate::common::mounts::{finish, read_line, shell, spawn};
+use crate::common::mounts::{count, finish, read_line, shell, spawn};
 use crate::common::programs::{Programs, Rounds, Waits};
 use crate::common::runner::{assert_may_skip, only_if_long, skip, tests};
-use crate::common::tools::is_installed;
+use crate::common::tools::{cache_dir, is_installed, need};
 use crate::common::{wait_for, wait_until};
 use crate::handover::{locks_and_their_waiters_survive, what_programs_hold_survives};
 use crate::identity::run_commands_with_labels;
 use crate::upgrade::restart;
 
 /// Today's level.
-const LEVEL: u64 = okapifs::types::Levels::OURS.newest as u64;
+pub(crate) const LEVEL: u64 = okapifs::types::Levels::OURS.newest as u64;
 /// The volumes of `level-3.tar.gz` that have snapshots.
 const WITH_SNAPSHOTS: [&str; 3] = [".", "encrypted", "hidden"];
 /// Rounds of the programs that are at work between two steps.
@@ -42,6 +44,7 @@ tests![
     data_stored_at_level_2_opens_whole: Quick,
     data_stored_at_level_3_opens_whole: Quick,
     data_stored_at_level_4_opens_whole_and_is_recovered: Quick,
+    data_stored_at_level_5_opens_whole_and_is_recovered: Quick,
     release_e122bc5_works_beside_this_one,
     release_fd52118_works_beside_this_one,
     release_9dd2eb13_works_beside_this_one,
@@ -52,6 +55,14 @@ tests![
     release_9dd2eb13_hands_over_locks_and_their_waiters,
     release_9dd2eb13_hands_over_unsaved_writes,
     release_9dd2eb13_hands_over_unsaved_writes_with_encrypted_names,
+    release_c3197f61_works_beside_this_one,
+    release_c3197f61_forms_one_raft_group_with_this_one,
+    release_c3197f61_loses_no_machine_to_a_label_after_an_upgrade,
+    release_c3197f61_hands_over_open_files_and_bind_mounts,
+    release_c3197f61_hands_over_locks_and_their_waiters,
+    release_c3197f61_hands_over_delegated_locks,
+    release_c3197f61_hands_over_unsaved_writes,
+    release_c3197f61_hands_over_unsaved_writes_with_encrypted_names,
 ];
 
 fn release_e122bc5_works_beside_this_one() {
@@ -66,10 +77,23 @@ fn release_9dd2eb13_works_beside_this_one() {
     two_releases_work_in_one_cluster("9dd2eb13", 4);
 }
 
-/// That release has openraft 0.9. Only two monitors run for most of this test, so each write needs
-/// both, and the one with the longer log must lead.
+fn release_c3197f61_works_beside_this_one() {
+    two_releases_work_in_one_cluster("c3197f61", 5);
+}
+
+/// That release has openraft 0.9.
 fn release_9dd2eb13_forms_one_raft_group_with_this_one() {
-    let (old, new) = (&*released_program("9dd2eb13"), Path::new(OKAPIFS));
+    two_releases_form_one_raft_group("9dd2eb13");
+}
+
+fn release_c3197f61_forms_one_raft_group_with_this_one() {
+    two_releases_form_one_raft_group("c3197f61");
+}
+
+/// Only two monitors run for most of this test, so each write needs both, and the one with the
+/// longer log must lead.
+fn two_releases_form_one_raft_group(commit: &str) {
+    let (old, new) = (&*released_program(commit), Path::new(OKAPIFS));
     let cluster = &Cluster::of_release(old);
     let mut group = Group::take_over(cluster);
     let [first, second, third] = Group::NAMES;
@@ -208,24 +232,72 @@ fn release_9dd2eb13_hands_over_locks_and_their_waiters() {
     locks_and_their_waiters_survive(cluster, upgrade);
 }
 
-/// One file stays open and locked through the upgrade of the whole machine, and a crash after it.
+fn release_c3197f61_loses_no_machine_to_a_label_after_an_upgrade() {
+    run_commands_with_labels(&released_program("c3197f61"), Path::new(OKAPIFS));
+}
+
+fn release_c3197f61_hands_over_open_files_and_bind_mounts() {
+    let (cluster, upgrade) = before_an_upgrade("c3197f61");
+    what_programs_hold_survives(cluster, upgrade);
+}
+
+fn release_c3197f61_hands_over_locks_and_their_waiters() {
+    let (cluster, upgrade) = before_an_upgrade("c3197f61");
+    locks_and_their_waiters_survive(cluster, upgrade);
+}
+
+/// When the upgrade begins, only the old daemon knows of the `flock` lock and of the last writes.
+fn release_c3197f61_hands_over_delegated_locks() {
+    need(&["getfattr"]);
+    let (mut cluster, upgrade) = before_an_upgrade("c3197f61");
+    let (mount, other) = (Mount::of(&cluster, &cluster.mnt()), cluster.add_mount());
+    let [locked, mut log] =
+        ["locked", "log"].map(|name| File::create(mount.at.join(name)).expect("created"));
+    locked.sync_all().expect("synced");
+    let mut written = String::new();
+    let lock_and_upgrade = || {
+        wait_for("the mount grants a lock without the monitors", DETECTION, || {
+            locked.unlock().expect("unlocked");
+            let before = count(&mount.at, "monitor_calls ");
+            locked.lock().expect("free");
+            (count(&mount.at, "monitor_calls ") == before).then_some(())
+        });
+        upgrade(&mount);
+    };
+    repeat_during(&lock_and_upgrade, || {
+        // These locks keep the delegation in use, and do not conflict with `flock`.
+        fcntl_lock(&locked, FlockOperation::NonBlockingLockExclusive).expect("free");
+        fcntl_lock(&locked, FlockOperation::Unlock).expect("unlocked");
+        append_line(&mut log, &mut written);
+    });
+    let rival = File::options().write(true).open(other.join("locked")).expect("opened");
+    assert!(matches!(rival.try_lock(), Err(TryLockError::WouldBlock)), "the lock was lost");
+    fcntl_lock(&rival, FlockOperation::NonBlockingLockExclusive).expect("it was released");
+    locked.unlock().expect("unlocked");
+    rival.try_lock().expect("it was released");
+    assert_eq!(fs::read_to_string(other.join("log")).expect("read"), written);
+    log.sync_all().expect("no write has failed");
+    cluster.assert_clean();
+}
+
 fn release_9dd2eb13_hands_over_unsaved_writes() {
+    unsaved_writes_are_handed_over("9dd2eb13");
+}
+
+fn release_c3197f61_hands_over_unsaved_writes() {
+    unsaved_writes_are_handed_over("c3197f61");
+}
+
+/// One file stays open and locked through the upgrade of the whole machine, and a crash after it.
+fn unsaved_writes_are_handed_over(commit: &str) {
     need_resend();
-    let (mut cluster, upgrade) = before_an_upgrade("9dd2eb13");
+    let (mut cluster, upgrade) = before_an_upgrade(commit);
     let (mount, other) = (Mount::of(&cluster, &cluster.mnt()), cluster.add_mount());
     let mut file = File::create(mount.at.join("log")).expect("created");
     file.lock().expect("free");
     let mut written = String::new();
     let mut write_during = |step: &(dyn Fn() + Sync)| {
-        thread::scope(|scope| {
-            let step = scope.spawn(step);
-            wait_for("the step ends", Duration::from_secs(300), || {
-                let line = format!("{}\n", written.len());
-                file.write_all(line.as_bytes()).expect("written");
-                written += &line;
-                step.is_finished().then_some(())
-            });
-        });
+        repeat_during(step, || append_line(&mut file, &mut written));
     };
     write_during(&|| upgrade(&mount));
     write_during(&|| {
@@ -240,10 +312,35 @@ fn release_9dd2eb13_hands_over_unsaved_writes() {
     cluster.assert_clean();
 }
 
-/// The crash shows that the inherited journal has all that a restart needs.
+fn repeat_during(step: &(dyn Fn() + Sync), mut work: impl FnMut()) {
+    thread::scope(|scope| {
+        let step = scope.spawn(step);
+        wait_for("the step ends", Duration::from_secs(300), || {
+            work();
+            step.is_finished().then_some(())
+        });
+    });
+}
+
+/// Appends a line to a file without syncing, and to its expected contents.
+fn append_line(file: &mut File, written: &mut String) {
+    let line = format!("{}\n", written.len());
+    file.write_all(line.as_bytes()).expect("written");
+    written.push_str(&line);
+}
+
 fn release_9dd2eb13_hands_over_unsaved_writes_with_encrypted_names() {
+    encrypted_names_are_handed_over("9dd2eb13");
+}
+
+fn release_c3197f61_hands_over_unsaved_writes_with_encrypted_names() {
+    encrypted_names_are_handed_over("c3197f61");
+}
+
+/// The crash shows that the inherited journal has all that a restart needs.
+fn encrypted_names_are_handed_over(commit: &str) {
     need_resend();
-    let (mut cluster, upgrade) = before_an_upgrade("9dd2eb13");
+    let (mut cluster, upgrade) = before_an_upgrade(commit);
     let (mount, other) = (Mount::of(&cluster, &cluster.mnt()), cluster.add_mount());
     let volume = mount.at.join("hidden");
     cluster.save_key();
@@ -310,8 +407,9 @@ fn before_an_upgrade(commit: &str) -> (Cluster, impl Fn(&Mount) + Sync) {
 }
 
 fn wait_for_level(cluster: &Cluster) {
-    wait_for("the level has risen", Duration::from_secs(30), || {
-        (cluster.status()["level"] == LEVEL).then_some(())
+    wait_until("the level has risen", Duration::from_secs(30), || {
+        let status = cluster.status();
+        if status["level"] == LEVEL { Ok(()) } else { Err(status["rise"].clone()) }
     });
 }
 
@@ -352,11 +450,56 @@ fn open_whole(name: &str, volumes: &[&str]) -> Cluster {
     cluster
 }
 
-/// This is one test, because two copies of a cluster would use the same ports and certificates.
+fn data_stored_at_level_5_opens_whole_and_is_recovered() {
+    let volumes = [".", "encrypted", "hidden", "protected", "containers/exclusive"];
+    open_and_recover("level-5", &volumes, |cluster| {
+        assert_volumes_keep_their_settings(cluster);
+        let status = cluster.status();
+        let servers = status["servers"].as_array().expect("a list");
+        assert_eq!(servers.iter().filter(|it| it["class"] == "+fast").count(), 3, "{status}");
+        assert_claim_is_exclusive(cluster);
+    });
+}
+
+/// Mounts the claim as the Kubernetes driver does. The release has used the first generation of its
+/// hold.
+fn assert_claim_is_exclusive(cluster: &Cluster) {
+    let volumes = text(&cluster.okapifs(&["volume", "list"]));
+    assert!(volumes.contains("default/data"), "{volumes}");
+    let directory = fs::metadata(cluster.mnt().join("containers/exclusive")).expect("found").ino();
+    let status = cluster.status();
+    let monitor = status["monitors"][0]["address"].as_str().expect("text");
+    let mount = |generation: u64| {
+        let pod = cluster.scratch().join(format!("pod{generation}"));
+        fs::create_dir(&pod).expect("created");
+        let options = format!(
+            "config={},run_dir={},hold={directory}:{generation}:0:node{generation}",
+            cluster.root().join("client").display(),
+            cluster.scratch().display(),
+        );
+        let mut command = Command::new(OKAPIFS);
+        command.args(["mount", &format!("{monitor}:/containers/exclusive")]).arg(pod);
+        command.args(["-o", &options]).output().expect("it can be run")
+    };
+    let [stale, next, rival] = [1, 2, 3].map(mount);
+    assert!(next.status.success(), "{}", text(&next));
+    let table = shell(cluster.scratch(), "cat pod2/table && umount pod2");
+    assert_eq!(table, "after the snapshot\n");
+    for refused in [stale, rival] {
+        assert!(text(&refused).contains("another node has taken this claim"), "{}", text(&refused));
+    }
+}
+
 fn data_stored_at_level_4_opens_whole_and_is_recovered() {
     let volumes = [".", "encrypted", "hidden", "protected"];
-    let cluster = open_whole("level-4", &volumes);
-    assert_volumes_keep_their_settings(&cluster);
+    open_and_recover("level-4", &volumes, assert_volumes_keep_their_settings);
+}
+
+/// Runs `check` on the opened cluster and on a recovered one. Both belong in one test, because two
+/// copies of a cluster would use the same ports and certificates.
+fn open_and_recover(name: &str, volumes: &[&str], check: fn(&Cluster)) {
+    let cluster = open_whole(name, volumes);
+    check(&cluster);
     let (source, mirror) = (cluster.mnt().join("protected"), cluster.root().join("mirror"));
     let said =
         text(&cluster.okapifs(&["mirror", &source.to_string_lossy(), &mirror.to_string_lossy()]));
@@ -367,13 +510,13 @@ fn data_stored_at_level_4_opens_whole_and_is_recovered() {
     drop(cluster);
 
     // No process of this release has rewritten the metadata backups of a fresh copy.
-    let cluster = Cluster::unpacked(&fixture("level-4.tar.gz"), |root| {
+    let cluster = Cluster::unpacked(&fixture(&format!("{name}.tar.gz")), |root| {
         fs::remove_dir_all(root.join("monitor-1")).expect("removed");
         success(Command::new(OKAPIFS).args(["recover", "--yes"]).arg(root));
     });
     cluster.have_done(&["key", "load", &cluster.root().join("master.key").to_string_lossy()]);
-    assert_whole(&cluster, "level-4", &volumes, "recovered");
-    assert_volumes_keep_their_settings(&cluster);
+    assert_whole(&cluster, name, volumes, "recovered");
+    check(&cluster);
     fs::write(cluster.mnt().join("hidden/new"), "new").expect("written");
     cluster.sync();
     cluster.assert_clean();
@@ -457,7 +600,7 @@ fn two_releases_work_in_one_cluster(commit: &str, level: u64) {
     ];
     let work_on = || loads.iter().for_each(|load| load.work_on(A_WHILE));
     work_on();
-    for program in [Path::new(env!("CARGO_BIN_EXE_okapifs")), &released] {
+    for program in [Path::new(OKAPIFS), &released] {
         cluster.install_program(program);
         work_on();
         for name in ["monitor-3", "server-1", "monitor-1", "server-2", "server-3", "monitor-2"] {
@@ -477,17 +620,18 @@ fn two_releases_work_in_one_cluster(commit: &str, level: u64) {
         restart(&cluster, name);
     }
     success(Command::new("umount").arg(&old_mount));
+    // This also detaches the copies in other tests' mount namespaces, which would keep it running.
+    fs::remove_dir(&old_mount).expect("removed");
     wait_for_level(&cluster);
     assert_same(&source, &copy);
     Mount::of(&cluster, &cluster.mnt()).upgrade();
     cluster.assert_clean();
 }
 
-/// Builds a released program from this repository's history, once, and keeps it in the target
-/// directory.
+/// Builds a released program from this repository's history, once, and keeps it in the cache.
 fn released_program(commit: &str) -> PathBuf {
     only_if_long("building the released program takes minutes");
-    let root = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("released");
+    let root = cache_dir().join("released");
     fs::create_dir_all(&root).expect("made");
     // The releases share one target directory, because they have most dependencies in common.
     let lock = File::create(root.join("lock")).expect("made");
