@@ -315,12 +315,16 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
     Ok(())
 }
 
-/// Returns the command for a hint. After `cargo run`, the program is not on the PATH.
+/// Returns the command for a hint. A program that was just built is not on the PATH, and a cluster
+/// that was started with sudo must be managed with sudo.
 fn program() -> String {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_on_path = std::env::split_paths(&path).any(|dir| dir.join("okapifs").is_file());
     let own = std::env::current_exe().ok().filter(|_| !is_on_path);
-    own.map_or_else(|| "okapifs".to_owned(), |own| quoted(&own))
+    let program = own.map_or_else(|| "okapifs".to_owned(), |own| quoted(&own));
+    let needs_sudo =
+        std::env::var_os("SUDO_USER").is_some() && rustix::process::geteuid().is_root();
+    if needs_sudo { format!("sudo {program}") } else { program }
 }
 
 /// Says how to use a mount that works, or else how to get one.
@@ -344,7 +348,7 @@ fn first_step(dir: &NodeDir, cluster: &find::Cluster) -> anyhow::Result<String> 
         }
         None => format!(
             "Mount it with: sudo {} mount {}:/ DIRECTORY -o config={}",
-            program(),
+            program().trim_start_matches("sudo "),
             cluster.monitors.first().map_or("HOST", String::as_str),
             quoted(&dir.client())
         ),
