@@ -21,12 +21,13 @@ fn a_lock_survives_a_failover_under_an_overlay() {
         }
     }
     cluster.sync();
-    // The overlay ends with its namespace, when the script has read the end of its input.
+    // The overlay ends with the script's input. A mount namespace would keep other tests' mounts.
     let script = format!(
-        "mkdir empty merged && unshare -m sh -ec '
-            mount -t overlay -o lowerdir={}/lower:empty overlay merged
-            find merged -type f -size 0 | wc -l
-            cat > /dev/null'",
+        "mkdir empty merged
+        mount -t overlay -o lowerdir={}/lower:empty overlay merged
+        trap 'umount -l merged' EXIT
+        find merged -type f -size 0 | wc -l
+        cat > /dev/null",
         one.display()
     );
     let mut overlay = spawn(cluster.scratch(), &script);
