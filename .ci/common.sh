@@ -72,8 +72,8 @@ exit_if_failed() {
     exit 1
 }
 
-# build_tests CARGO_FLAG...: the tests are then started directly, because `cargo test` would wait
-# for clippy to release Cargo's lock.
+# build_tests CARGO_FLAG...: notes the executables, so that a step can start one while clippy holds
+# Cargo's lock.
 build_tests() {
     cargo test "${flags[@]}" --no-run --message-format=json-render-diagnostics "$@" |
         jq -r 'select(.executable and .profile.test) | "\(.target.kind[0]):\(.target.name) \(.executable)"' > "$work/built"
