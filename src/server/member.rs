@@ -518,7 +518,7 @@ async fn say_goodbye(link: &Link, member: Member) {
 fn complain_about(did: bool, does: bool) {
     match (did, does) {
         (true, false) => log::error!(
-            "the monitors are at an older state than they reported before (were they restored from a backup?), or list a large share of all shards as garbage: nothing is deleted until an administrator allows it (okapifs server allow-deleting)"
+            "the monitors are at an older state than they reported before (were they restored from a backup?), or list a large share of all shards as garbage, or the identity file was unreadable: nothing is deleted until an administrator allows it (okapifs server allow-deleting)"
         ),
         (false, true) => log::info!("an administrator allows it: deleting goes on"),
         _ => {}

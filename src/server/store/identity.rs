@@ -20,7 +20,7 @@ use super::notes::{self, sealed, unsealed};
 use crate::env::disk::Disk;
 use crate::types::{ClusterId, Epoch, Incarnation, OpSeq, ServerId};
 
-const PATH: &str = "identity";
+pub(super) const PATH: &str = "identity";
 const TITLE: &str = "okapifs server directory";
 
 /// The contents of a server directory's identity file.
@@ -53,9 +53,9 @@ impl Identity {
         }
     }
 
-    /// Reads the identity file. Returns `None` if it is missing or damaged.
+    /// Reads the identity file. Returns `None` if it is missing or its content is damaged.
     pub(super) fn read(disk: &dyn Disk) -> io::Result<Option<Self>> {
-        let Some(text) = notes::read(disk, PATH)? else { return Ok(None) };
+        let Some(text) = notes::try_read(disk, PATH)? else { return Ok(None) };
         let identity = Self::parse(&text);
         if identity.is_none() {
             log::warn!("the file {PATH} is damaged and will be written again");

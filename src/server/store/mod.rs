@@ -150,7 +150,10 @@ impl Store {
         cluster: ClusterId,
         limits: Limits,
     ) -> Result<(Self, Option<Scan>), OpenError> {
-        let identity = Identity::read(&*disk)?;
+        let read = Identity::read(&*disk);
+        // An unreadable file may have forbidden deletions, so its replacement does too.
+        let deleting_held = read.is_err();
+        let identity = notes::unless_damaged(identity::PATH, read)?;
         check_owner(&*disk, cluster, identity)?;
         disk.make_dir(PACKS)?;
         let identity = match identity {
@@ -158,7 +161,7 @@ impl Store {
             // reads.
             Some(identity) => identity,
             None => {
-                let new = Identity::new(cluster);
+                let new = Identity { deleting_held, ..Identity::new(cluster) };
                 match new.write(&*disk) {
                     // The existing file is damaged, and the filesystem cannot replace it.
                     Err(error) if is_damage(&error) => {

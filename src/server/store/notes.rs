@@ -11,6 +11,11 @@ const BYTES_MAX: u64 = 4096;
 
 /// Reads a note. Returns `None` if it is missing or repeated attempts cannot read it.
 pub(in crate::server) fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>> {
+    unless_damaged(path, try_read(disk, path))
+}
+
+/// Like [`read`], but fails if the note cannot be read.
+pub(super) fn try_read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>> {
     let bytes = retry_read(|| {
         let file = disk.open(path, Access::Cached)?;
         let length = file.length()?.min(BYTES_MAX);
@@ -19,11 +24,18 @@ pub(in crate::server) fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<
     match bytes {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Treats a note that the disk cannot read as missing.
+pub(super) fn unless_damaged<T>(path: &str, read: io::Result<Option<T>>) -> io::Result<Option<T>> {
+    match read {
         Err(error) if is_damage(&error) => {
             log::error!("the file {path} can no longer be read: {error}");
             Ok(None)
         }
-        Err(error) => Err(error),
+        read => read,
     }
 }
 

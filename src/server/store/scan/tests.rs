@@ -338,6 +338,8 @@ fn a_read_error_does_not_reset_the_identity() {
     let held = Identity { deleting_held: true, ..store.identity() };
     store.set_identity(held).unwrap();
     after_each_read_error(&disk, 1, |store, _| assert_eq!(store.identity(), held));
+    disk.break_inode("identity", libc::EIO);
+    assert!(open(&disk).identity().deleting_held, "a lasting error must not allow deletions");
 }
 
 #[test]

@@ -24,7 +24,7 @@ pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason>
             warn(
                 "not-deleting",
                 format!(
-                    "server {name} deletes nothing, because the monitors' metadata has gone back in time, or marks too many of its shards as unused: it may hold the only copy of files that they forgot. Only if no file is missing, run `okapifs server allow-deleting {name}`"
+                    "server {name} deletes nothing, because the monitors' metadata has gone back in time, or marks too many of its shards as unused, or because it could not read its identity file: it may hold the only copy of files that the monitors forgot. Only if no file is missing, run `okapifs server allow-deleting {name}`"
                 ),
             );
         }
