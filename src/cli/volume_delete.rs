@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::ffi::OsString;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -166,7 +167,14 @@ impl Target {
 
     fn empty(&self) -> Result<(), PathError> {
         let (progress, removed) = (print::Status::new(), AtomicU64::new(1));
-        self.dir.empty(&|| {
+        // A volume may have been created in this one since the command checked for that.
+        let is_ours = |dir: &Dir| match dir.number("", "user.okapifs.volume")? {
+            Some(volume) if volume != self.id.directory().0 => {
+                Err(dir.error("")(io::Error::other("it is another volume")))
+            }
+            _ => Ok(()),
+        };
+        self.dir.empty_checked(&is_ours, &|| {
             progress
                 .show(format_args!("removed {} files", removed.fetch_add(1, Ordering::Relaxed)));
         })

@@ -109,6 +109,13 @@ impl Dir {
         Ok(Self { fd: self.file(&below, ENTER)?.into(), path: self.path_of(below) })
     }
 
+    /// Opens `..`. This directory may have been moved, so the caller must check the result.
+    pub(super) fn current_parent(&self) -> Result<Self, PathError> {
+        let opened = fs::openat(self, "..", ENTER | OFlags::CLOEXEC, Mode::empty());
+        let path = self.path.parent().unwrap_or(&self.path).to_owned();
+        Ok(Self { fd: opened.map_err(self.error(".."))?, path })
+    }
+
     /// Reopens this directory for listing. Only then does the filesystem know that it is open.
     pub(crate) fn opened(&self) -> Result<Self, PathError> {
         Ok(Self { fd: self.file("", OFlags::DIRECTORY)?.into(), path: self.path.clone() })

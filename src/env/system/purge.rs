@@ -4,27 +4,23 @@
 //! through directory descriptors, follows no symbolic link, and stays on one filesystem. Its stack
 //! and its number of descriptors are bounded however deep the tree is.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::io::Errno;
 
-use super::beneath::{Dir, PathError, hidden_name, if_there};
+use super::beneath::{Dir, PathError, if_there};
 use super::side_by_side::each_side_by_side;
 
-/// Deeper directories are moved to the top, and are removed in the next pass. Each thread holds one
-/// descriptor for each level.
-const DEPTH_MAX: usize = 16;
+/// Is called for each removed file.
+type Removed<'a> = &'a (dyn Fn() + Sync);
+/// Stops the removal by failing for a directory that must stay.
+type Check<'a> = &'a (dyn Fn(&Dir) -> Result<(), PathError> + Sync);
 
 impl Dir {
-    /// Removes a name recursively, and calls `removed` for each file below it.
-    pub(crate) fn remove_all(
-        &self,
-        name: &OsStr,
-        removed: &(dyn Fn() + Sync),
-    ) -> Result<(), PathError> {
+    /// Removes a name recursively.
+    pub(crate) fn remove_all(&self, name: &OsStr, removed: Removed) -> Result<(), PathError> {
         let is_directory = self.metadata(name)?.is_dir();
         if is_directory {
             enter(self, name, self.metadata("")?.dev())?.empty(removed)?;
@@ -32,28 +28,36 @@ impl Dir {
         self.remove(name, is_directory)
     }
 
-    /// Removes everything in this directory, and calls `removed` for each file.
-    pub(crate) fn empty(&self, removed: &(dyn Fn() + Sync)) -> Result<(), PathError> {
-        let device = self.metadata("")?.dev();
-        let purge = Purge { top: self, device, removed, needs_pass: AtomicBool::new(true) };
-        while purge.needs_pass.swap(false, Ordering::Relaxed) {
-            purge.remove_entries(self, 0, true)?;
-        }
-        Ok(())
+    /// Removes everything in this directory.
+    pub(crate) fn empty(&self, removed: Removed) -> Result<(), PathError> {
+        self.empty_checked(&|_| Ok(()), removed)
+    }
+
+    /// Like [`Self::empty`], but checks each directory before it removes anything in it.
+    pub(crate) fn empty_checked(&self, check: Check, removed: Removed) -> Result<(), PathError> {
+        let purge = Purge { device: self.metadata("")?.dev(), check, removed };
+        purge.remove_trees(self, purge.remove_files(self)?, true)
     }
 }
 
 struct Purge<'a> {
-    top: &'a Dir,
     device: u64,
-    removed: &'a (dyn Fn() + Sync),
-    needs_pass: AtomicBool,
+    check: Check<'a>,
+    removed: Removed<'a>,
+}
+
+/// A directory that is being emptied. Its parent is closed meanwhile.
+struct Level {
+    name: OsString,
+    parent_inode: u64,
+    /// The parent's subdirectories that remain to be removed.
+    siblings: Vec<OsString>,
 }
 
 impl Purge<'_> {
-    /// Only the first directory with several subdirectories starts threads, which bounds their
-    /// number.
-    fn remove_entries(&self, dir: &Dir, depth: usize, may_fork: bool) -> Result<(), PathError> {
+    /// Removes the files in a directory, and returns its subdirectories.
+    fn remove_files(&self, dir: &Dir) -> Result<Vec<OsString>, PathError> {
+        (self.check)(dir)?;
         let mut directories = Vec::new();
         for (name, is_directory) in dir.names()? {
             if is_directory {
@@ -62,29 +66,46 @@ impl Purge<'_> {
                 (self.removed)();
             }
         }
-        if may_fork && directories.len() > 1 {
-            return each_side_by_side(directories, |name| {
-                self.remove_dir(dir, &name, depth, false)
-            });
-        }
-        directories.iter().try_for_each(|name| self.remove_dir(dir, name, depth, may_fork))
+        Ok(directories)
     }
 
-    fn remove_dir(
+    /// Removes these subdirectories of `top`. Only the first directory with several subdirectories
+    /// starts threads, which bounds their number.
+    fn remove_trees(
         &self,
-        parent: &Dir,
-        name: &OsStr,
-        depth: usize,
+        top: &Dir,
+        mut pending: Vec<OsString>,
         may_fork: bool,
     ) -> Result<(), PathError> {
-        if let Some(dir) = if_there(enter(parent, name, self.device))? {
-            if depth == DEPTH_MAX {
-                self.needs_pass.store(true, Ordering::Relaxed);
-                return parent.move_to(name, self.top, &hidden_name("deep"));
+        let (mut dir, mut levels) = (top.dir("")?, Vec::new());
+        loop {
+            if may_fork && pending.len() > 1 {
+                let remove = |name| self.remove_trees(&dir, vec![name], false);
+                each_side_by_side(std::mem::take(&mut pending), remove)?;
+            } else if let Some(name) = pending.pop() {
+                let Some(below) = if_there(enter(&dir, &name, self.device))? else { continue };
+                let siblings = std::mem::replace(&mut pending, self.remove_files(&below)?);
+                levels.push(Level { name, parent_inode: dir.metadata("")?.ino(), siblings });
+                dir = below;
+            } else if let Some(Level { name, parent_inode, siblings }) = levels.pop() {
+                dir =
+                    if levels.is_empty() { top.dir("")? } else { self.leave(&dir, parent_inode)? };
+                if_there(dir.remove(&name, true))?;
+                pending = siblings;
+            } else {
+                return Ok(());
             }
-            self.remove_entries(&dir, depth + 1, may_fork)?;
         }
-        if_there(parent.remove(name, true)).map(drop)
+    }
+
+    /// Opens a directory's parent again. Fails if a user has moved the directory to another one.
+    fn leave(&self, dir: &Dir, parent_inode: u64) -> Result<Dir, PathError> {
+        let parent = dir.current_parent()?;
+        let found = parent.metadata("")?;
+        if (found.dev(), found.ino()) != (self.device, parent_inode) {
+            return Err(dir.error("")(io::Error::other("it was moved during its removal")));
+        }
+        Ok(parent)
     }
 }
 
@@ -140,5 +161,30 @@ mod tests {
             Dir::open(&ours.join("home/volume")).unwrap().empty(&swap).unwrap();
             assert!(moved.exists() && kept.names().unwrap().len() == 3, "{swapped}");
         }
+    }
+
+    #[test]
+    fn a_directory_that_is_moved_away_does_not_lead_the_removal_out_of_its_tree() {
+        let scratch = tempfile::tempdir().unwrap();
+        let [inside, outside] = ["volume/a/b", "b"].map(|it| scratch.path().join(it));
+        std::fs::create_dir_all(&inside).unwrap();
+        std::fs::write(inside.join("file"), "").unwrap();
+        let top = Dir::open(&scratch.path().join("volume")).unwrap();
+        top.empty(&|| std::fs::rename(&inside, &outside).unwrap()).unwrap_err();
+        assert!(outside.exists());
+    }
+
+    #[test]
+    fn a_deep_directory_that_must_stay_keeps_its_files_and_its_path() {
+        let scratch = tempfile::tempdir().unwrap();
+        let deep = scratch.path().join("a/".repeat(100));
+        std::fs::create_dir_all(&deep).unwrap();
+        std::fs::write(deep.join("keep"), "").unwrap();
+        let check = |dir: &Dir| match if_there(dir.metadata("keep"))? {
+            Some(_) => Err(dir.error("")(Errno::BUSY)),
+            None => Ok(()),
+        };
+        let error = Dir::open(scratch.path()).unwrap().empty_checked(&check, &|| {}).unwrap_err();
+        assert!(error.is(Errno::BUSY) && deep.join("keep").exists());
     }
 }
