@@ -103,4 +103,9 @@ fn du_omits_history_from_outside_the_subtree() {
         serde_json::from_str::<Value>(&all).expect("JSON")[0]["history_bytes"].clone()
     };
     assert_eq!([history(&cluster.mnt().join("inbox")), history(&guest)], [7300, 300]);
+
+    // A removed file counts even while it is pinned, as it is for a moment after its close.
+    let _open = File::create_new(cluster.mnt().join("inbox/open")).expect("made");
+    keep("inbox/open", 20);
+    assert_eq!([history(&cluster.mnt().join("inbox")), history(&guest)], [7320, 320]);
 }

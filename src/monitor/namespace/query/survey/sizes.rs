@@ -112,7 +112,7 @@ pub(super) fn kept(
         let inode = Fields::of::<Inode>(key).and_then(|mut fields| Inode::id(&mut fields));
         let (ino, bytes) = match (piece, inode) {
             (Some((ino, _)), _) => (ino, dead.bytes),
-            (_, Some(ino)) => (ino, shelved_bytes(read, ino, life.start)?),
+            (_, Some(ino)) => (ino, removed_bytes(read, ino, life.start)?),
             _ => return Ok(()),
         };
         if bytes == 0 {
@@ -142,11 +142,11 @@ pub(super) fn kept(
     Ok(next)
 }
 
-/// Returns the bytes of a removed file that still has its extents. They count only for its oldest
-/// kept version.
-fn shelved_bytes(read: &dyn Read, ino: Ino, birth: OpSeq) -> Result<u64, StoreError> {
+/// Returns the bytes of a removed file that still has its extents, because it is shelved or a
+/// mount has it pinned. They count only for its oldest kept version.
+fn removed_bytes(read: &dyn Read, ino: Ino, birth: OpSeq) -> Result<u64, StoreError> {
     let key = keys::inode(ino);
-    let Some(inode) = get(read, &key)?.filter(|inode| inode.volume.is_past()) else { return Ok(0) };
+    let Some(inode) = get(read, &key)?.filter(|inode| inode.nlink == 0) else { return Ok(0) };
     let oldest = scan(read, &keys::olds(key.bytes(), &prefix_end(key.bytes()))).next();
     let is_oldest = oldest.transpose()?.is_some_and(|((_, first), _)| first == birth);
     Ok(if is_oldest { inode.stored } else { 0 })
