@@ -74,7 +74,7 @@ impl CountedStore {
             if !matches!(self.tally.lock().stage, Stage::Complete(_))
                 && let Err(error) = self.count().await
             {
-                log::warn!("the shards could not be counted, so `status` is slower: {error}");
+                log::warn!("the stripes could not be counted for `status`, trying again: {error}");
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }

@@ -14,13 +14,14 @@ use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
 use crate::common::files::Random;
 use crate::common::mounts::shell;
 use crate::common::runner::tests;
-use crate::common::{stays, wait_for};
+use crate::common::{stays, wait_for, wait_until};
 use serde_json::Value;
 
 const MIB: u64 = 1 << 20;
 const SOON: Duration = Duration::from_secs(20);
 
 tests![
+    old_data_is_at_risk_until_it_has_the_raised_parity,
     each_volume_has_its_width,
     data_lie_on_servers_of_the_volume_s_class,
     nothing_crosses_the_border,
@@ -94,6 +95,43 @@ fn each_volume_has_its_width() {
     assert_eq!(listed(&cluster, "/mirror/plain")["min_copies"], 1);
     assert_eq!(listed(&cluster, "/mirror")["used_files"], 3);
     cluster.assert_clean();
+}
+
+fn old_data_is_at_risk_until_it_has_the_raised_parity() {
+    let cluster = Cluster::new(4, 2, 1);
+    let mnt = cluster.mnt();
+    shell(&mnt, &format!("seq 99999 > old; {OKAPIFS} snapshot create kept .; rm old"));
+    shell(&mnt, "seq 88888 > new");
+    cluster.sync();
+    send(cluster.unit_pid("janitor"), libc::SIGKILL);
+    let wait_until_ok = || {
+        wait_until("the health is ok", 3 * SOON, || {
+            let status = cluster.status();
+            if status["health"] == "ok" { Ok(status) } else { Err(status) }
+        })
+    };
+    let said = |arguments: &[&str]| text(&cluster.okapifs(arguments));
+    let loses_nothing = |server: &str| {
+        let losses = cluster.okapifs(&["simulate-loss", "--json", "server-1", server]);
+        serde_json::from_slice::<Value>(&losses.stdout).expect("JSON")["unreadable"] == 0
+    };
+    let why = || success(Command::new(OKAPIFS).arg("why").arg(mnt.join("new")));
+
+    set(&mnt, &["--parity", "2"]);
+    let status = cluster.status();
+    let total = &status["stripes"]["total"];
+    assert_eq!(status["stripes"]["at_risk"], *total, "{status}");
+    assert!(status["reasons"].to_string().contains("parity was raised"), "{status}");
+    assert!(said(&["status"]).contains("any 1 of 4 servers can fail"), "{status}");
+    assert!(said(&["metrics"]).contains(&format!("okapifs_stripes_at_risk {total}\n")));
+    assert!(why().contains("less parity than the volume asks for"), "{}", why());
+
+    cluster.up();
+    assert_eq!(wait_until_ok()["outlook"]["domains_to_spare"], 2);
+    assert!(why().contains("it can lose any 2 servers"), "{}", why());
+    assert!(["server-2", "server-3", "server-4"].into_iter().all(loses_nothing));
+    cluster.destroy_servers(&["server-1", "server-2"]);
+    shell(&mnt, "seq 99999 | cmp - .snapshot/kept/old");
 }
 
 fn data_lie_on_servers_of_the_volume_s_class() {

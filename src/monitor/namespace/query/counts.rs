@@ -1,4 +1,4 @@
-//! Counts of the shards on each server, so that `status` need not read every stripe.
+//! Counts of the stripes and of each server's shards, so that `status` need not read every stripe.
 //!
 //! The counts are kept only in memory ([`counted`](crate::monitor::counted)). They are sums over
 //! the live stripes, so a scan of a snapshot and the changes made after that snapshot can be added
@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included};
 
 use super::super::keys::{self, Key, Keyed, Span};
-use super::super::records::{Record, Server, Shard, Stripe};
+use super::super::records::{Record, Server, Shard, Stripe, Usage};
 use super::super::txn::{get, parse_key, scan, take};
-use super::{servers, stripes_status};
+use super::servers;
 use crate::monitor::store::{Batch, Read, StoreError};
 use crate::types::{ServerId, StripeId, VolumeId};
 
@@ -27,18 +27,19 @@ const READ_MAX: usize = 1000;
 pub(super) struct Kind {
     pub(super) volume: VolumeId,
     pub(super) parity: u8,
-    pub(super) thin: bool,
 }
 
 impl Kind {
     pub(super) fn of(stripe: &Stripe) -> Self {
-        Self { volume: stripe.volume, parity: stripe.record.width.parity, thin: stripe.thin }
+        Self { volume: stripe.volume, parity: stripe.record.width.parity }
     }
 }
 
-/// The number of shards of live stripes on each server.
+/// The number of live stripes, and of their shards on each server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ShardCounts {
+    /// No count is zero.
+    stripes: BTreeMap<Kind, i64>,
     /// No count is zero, and no inner map is empty.
     held: BTreeMap<ServerId, BTreeMap<Kind, i64>>,
     domains: BTreeMap<ServerId, String>,
@@ -95,7 +96,8 @@ impl ShardCounts {
     /// Returns counts for the servers of a state, without any of its stripes.
     pub(crate) fn empty(read: &dyn Read) -> Result<Self, StoreError> {
         let domains = servers(read)?.into_iter().map(|(id, server)| (id, server.info.domain));
-        Ok(Self { held: BTreeMap::new(), domains: domains.collect(), crowded: 0 })
+        let (stripes, held) = Default::default();
+        Ok(Self { stripes, held, domains: domains.collect(), crowded: 0 })
     }
 
     /// Counts some stripes, starting at `from`. Returns where to resume if there are more.
@@ -110,6 +112,9 @@ impl ShardCounts {
     /// Adds the counts of a complete scan to the changes that were made since its snapshot.
     pub(crate) fn absorb(&mut self, scanned: Self) {
         self.crowded += scanned.crowded;
+        for (kind, count) in scanned.stripes {
+            add_to(&mut self.stripes, kind, count);
+        }
         for (server, kinds) in scanned.held {
             kinds.into_iter().for_each(|(kind, count)| self.add(server, kind, count));
         }
@@ -134,6 +139,7 @@ impl ShardCounts {
     }
 
     fn count(&mut self, stripe: &Stripe, sign: i64) {
+        add_to(&mut self.stripes, Kind::of(stripe), sign);
         let servers = stripe.record.shards.iter().map(|place| place.server);
         if self.domains_of(servers.clone()) < servers.len() {
             self.crowded += sign;
@@ -143,11 +149,7 @@ impl ShardCounts {
 
     fn add(&mut self, server: ServerId, kind: Kind, change: i64) {
         let kinds = self.held.entry(server).or_default();
-        let count = kinds.entry(kind).or_default();
-        *count += change;
-        if *count == 0 {
-            kinds.remove(&kind);
-        }
+        add_to(kinds, kind, change);
         if kinds.is_empty() {
             self.held.remove(&server);
         }
@@ -163,6 +165,11 @@ impl ShardCounts {
     /// Returns true if any stripe has two shards in one failure domain.
     pub(crate) fn has_crowds(&self) -> bool {
         self.crowded > 0
+    }
+
+    /// Returns the number of stripes of each kind.
+    pub(super) fn stripes(&self) -> impl Iterator<Item = (Kind, u64)> {
+        self.stripes.iter().map(|(kind, count)| (*kind, count.cast_unsigned()))
     }
 
     /// Returns the number of shards of each kind on a server.
@@ -183,6 +190,19 @@ impl ShardCounts {
         };
         holders.into_iter().map(|(kind, holders)| (kind, most(holders))).collect()
     }
+}
+
+fn add_to(counts: &mut BTreeMap<Kind, i64>, kind: Kind, change: i64) {
+    let count = counts.entry(kind).or_default();
+    *count += change;
+    if *count == 0 {
+        counts.remove(&kind);
+    }
+}
+
+/// Returns the number of live stripes in all volumes.
+pub(super) fn total_stripes(read: &dyn Read) -> Result<u64, StoreError> {
+    scan(read, &keys::all::<Usage>()).map(|found| Ok(found?.1.stripes)).sum()
 }
 
 /// Visits some live stripes, starting at `from`. Returns where to resume if there are more.
@@ -213,7 +233,7 @@ pub(crate) fn shards_on(
         return Ok(counts.on(server).map(|(_, count)| count).sum());
     }
     match take(read, &keys::shards_from(server, StripeId(0)), READ_MAX)?.len() {
-        READ_MAX => Ok(stripes_status(read, &BTreeSet::new(), &BTreeSet::new())?.total),
+        READ_MAX => total_stripes(read),
         few => Ok(few as u64),
     }
 }

@@ -6,19 +6,22 @@
 //!   few shards are lost. That covers the absence of any one failure domain.
 //! * [`Figures::bounds`] is never optimistic, and always available.
 //! * A [`StripeWalk`] reads every stripe, in steps. It is always exact.
+//!
+//! A stripe is also at risk if it has less parity than its volume requires now. Its `thin` flag
+//! cannot show that, because the volume's parity may have been raised or lowered since the commit.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::keys;
-use super::super::records::{Stripe, Volume};
+use super::super::records::Stripe;
 use super::super::stripes::shards;
-use super::super::txn::{get, scan};
-use super::counts::{Kind, ShardCounts, scan_step};
+use super::super::txn::get;
+use super::counts::{Kind, ShardCounts, scan_step, total_stripes};
 use super::lacking::{AllLacking, Lost};
 use super::outage::Outage;
-use super::risk::{NAMED_MAX, add_new};
-use super::{op_seq, owners, stripes_status, to_spare};
+use super::risk::{NAMED_MAX, add_new, required_parity};
+use super::{op_seq, owners};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{Ino, OpSeq, StripeId, VolumeId};
 use crate::wire::admin::{Losses, StripesStatus};
@@ -30,7 +33,7 @@ const EXAMPLES_MAX: usize = 1000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Figures {
     pub(crate) stripes: StripesStatus,
-    /// See [`to_spare`].
+    /// See [`to_spare`](super::to_spare).
     pub(crate) to_spare: u8,
 }
 
@@ -42,40 +45,39 @@ impl Figures {
         counts: Option<&ShardCounts>,
         outage: &Outage,
     ) -> Result<Self, StoreError> {
-        let healthy = Exposure::healthy(read)?;
-        let Self { mut stripes, mut to_spare } = healthy.figures;
+        let healthy = Exposure::healthy(read, counts)?;
+        let Self { mut stripes, mut to_spare } = healthy.figures();
         let lost = outage.lost.count() as u64;
         stripes.missing_shards += lost;
         stripes.at_risk += lost;
         if let Some(counts) = counts {
             for (kind, count) in outage.servers.iter().flat_map(|server| counts.on(*server)) {
                 stripes.missing_shards += count;
-                stripes.at_risk += if kind.thin { 0 } else { count };
+                stripes.at_risk += if healthy.lacks_parity(kind) { 0 } else { count };
             }
             let involved = outage.servers.iter().copied().chain(outage.lost.servers()).collect();
             let left = counts.overlap(&involved).into_iter();
             let left = left.filter_map(|(kind, missing)| healthy.parity_left(kind, missing));
             to_spare = left.fold(to_spare, u8::min);
         } else {
-            let held = stripes.total * outage.servers.len() as u64;
-            stripes.missing_shards += held;
-            stripes.at_risk += held;
-            to_spare = 0;
+            stripes.missing_shards += stripes.total * outage.servers.len() as u64;
         }
         stripes.at_risk = stripes.at_risk.min(stripes.total);
         Ok(Self { stripes, to_spare })
     }
 }
 
-/// The exact effect of an outage on one state.
+/// The effect of an outage on one state.
 #[derive(Clone, Debug)]
 pub(crate) struct Exposure {
     /// The state that it describes.
     pub(crate) state: OpSeq,
-    /// The figures without the outage.
-    figures: Figures,
-    /// Volumes without parity, which are not meant to survive a loss.
-    unprotected: BTreeSet<VolumeId>,
+    /// The number of live stripes.
+    total: u64,
+    /// The parity of each volume that has any. The others are not meant to survive a loss.
+    required: BTreeMap<VolumeId, u8>,
+    /// The number of live stripes of each kind, as far as they have been counted.
+    counted: BTreeMap<Kind, u64>,
     /// The number of affected stripes, by kind and number of missing shards.
     affected: BTreeMap<(Kind, usize), u64>,
     /// Some of the stripes that cannot be read.
@@ -85,18 +87,12 @@ pub(crate) struct Exposure {
 }
 
 impl Exposure {
-    fn healthy(read: &dyn Read) -> Result<Self, StoreError> {
-        let (no_servers, no_shards) = (BTreeSet::new(), Lost::new());
-        let stripes = stripes_status(read, &no_servers, &no_shards)?;
-        let mut unprotected = BTreeSet::new();
-        for found in scan(read, &keys::all::<Volume>()) {
-            let (id, volume) = found?;
-            unprotected.extend((volume.policy.width.parity == 0).then_some(id));
-        }
+    fn healthy(read: &dyn Read, counts: Option<&ShardCounts>) -> Result<Self, StoreError> {
         Ok(Self {
             state: op_seq(read)?,
-            figures: Figures { stripes, to_spare: to_spare(read, &no_servers, &no_shards)? },
-            unprotected,
+            total: total_stripes(read)?,
+            required: required_parity(read)?,
+            counted: counts.into_iter().flat_map(ShardCounts::stripes).collect(),
             affected: BTreeMap::new(),
             unreadable: BTreeSet::new(),
             at_risk: BTreeSet::new(),
@@ -104,6 +100,7 @@ impl Exposure {
     }
 
     /// Computes the effect from the counts for this state. Returns `None` if that takes a walk.
+    /// Without counts, the losses are still exact, but the [figures](Self::figures) are not.
     pub(crate) fn from_counts(
         read: &dyn Read,
         counts: Option<&ShardCounts>,
@@ -115,7 +112,7 @@ impl Exposure {
         if !are_exact || outage.lost.are_many() {
             return Ok(None);
         }
-        let mut exposure = Self::healthy(read)?;
+        let mut exposure = Self::healthy(read, counts)?;
         for &server in &outage.servers {
             for (kind, count) in counts.into_iter().flat_map(|counts| counts.on(server)) {
                 *exposure.affected.entry((kind, 1)).or_default() += count;
@@ -148,7 +145,7 @@ impl Exposure {
         let no_shards = Lost::new();
         let affected = AllLacking::new(read, &outage.servers, &no_shards, StripeId(0))?;
         for lacking in affected.take(EXAMPLES_MAX) {
-            if let Some(stripe) = get(read, &keys::stripe(lacking?.stripe))? {
+            if let Some(stripe) = get(read, &keys::stripe(lacking?))? {
                 self.add_example(&stripe, missing(&stripe, outage));
             }
         }
@@ -174,21 +171,42 @@ impl Exposure {
         }
     }
 
-    /// Returns how many more shards a stripe can lose, unless its volume is unprotected.
+    /// Returns how many more shards a stripe can lose, unless its volume requires no parity.
+    /// Surplus parity is not promised, because the janitor may remove it at any moment.
     fn parity_left(&self, kind: Kind, missing: usize) -> Option<u8> {
         let left = kind.parity.saturating_sub(u8::try_from(missing).unwrap_or(u8::MAX));
-        (!self.unprotected.contains(&kind.volume)).then_some(left)
+        self.required.get(&kind.volume).map(|full| left.min(*full))
     }
 
+    fn lacks_parity(&self, kind: Kind) -> bool {
+        self.required.get(&kind.volume).is_some_and(|full| kind.parity < *full)
+    }
+
+    /// Returns the number of stripes whose parity is not known yet.
+    fn uncounted(&self) -> u64 {
+        self.total.saturating_sub(self.counted.values().sum())
+    }
+
+    /// Returns the figures. Until all stripes are counted, any of them may be at risk.
     pub(crate) fn figures(&self) -> Figures {
-        let Figures { mut stripes, mut to_spare } = self.figures;
+        let mut stripes = StripesStatus { total: self.total, ..StripesStatus::default() };
+        for (&kind, &count) in &self.counted {
+            stripes.at_risk += if self.lacks_parity(kind) { count } else { 0 };
+        }
         for (&(kind, missing), &count) in &self.affected {
             stripes.missing_shards += count * missing as u64;
-            stripes.at_risk += if kind.thin { 0 } else { count };
+            stripes.at_risk += if self.lacks_parity(kind) { 0 } else { count };
             stripes.unreadable += if missing > kind.parity.into() { count } else { 0 };
-            to_spare = self.parity_left(kind, missing).map_or(to_spare, |left| left.min(to_spare));
         }
-        Figures { stripes, to_spare }
+        if self.uncounted() > 0 {
+            stripes.at_risk = self.total;
+            return Figures { stripes, to_spare: 0 };
+        }
+        let all = self.counted.keys().map(|kind| (*kind, 0)).chain(self.affected.keys().copied());
+        let left = all.filter_map(|(kind, missing)| self.parity_left(kind, missing));
+        // An empty cluster reports the tolerance that its first data will have.
+        let root = self.required.get(&VolumeId::ROOT).copied();
+        Figures { stripes, to_spare: left.chain(root).min().unwrap_or(0) }
     }
 
     /// Returns the stripes that are unreadable or cannot lose another shard, with example files.
@@ -224,20 +242,19 @@ pub(crate) struct StripeWalk {
     snapshot: Box<dyn Read + Send>,
     outage: Outage,
     next: StripeId,
-    walked: u64,
     exposure: Exposure,
 }
 
 impl StripeWalk {
     pub(crate) fn new(snapshot: Box<dyn Read + Send>, outage: Outage) -> Result<Self, StoreError> {
-        let exposure = Exposure::healthy(&*snapshot)?;
-        Ok(Self { snapshot, outage, next: StripeId(0), walked: 0, exposure })
+        let exposure = Exposure::healthy(&*snapshot, None)?;
+        Ok(Self { snapshot, outage, next: StripeId(0), exposure })
     }
 
     /// Reads some more stripes. Returns the result after the last one.
     pub(crate) fn step(&mut self) -> Result<Option<Exposure>, StoreError> {
         let next = scan_step(&*self.snapshot, self.next, |stripe| {
-            self.walked += 1;
+            *self.exposure.counted.entry(Kind::of(stripe)).or_default() += 1;
             self.exposure.add(stripe, &self.outage);
         })?;
         self.next = next.unwrap_or(StripeId(u64::MAX));
@@ -246,6 +263,6 @@ impl StripeWalk {
 
     /// Returns the share of the stripes that it has read, from 0 to 1.
     pub(crate) fn progress(&self) -> f64 {
-        self.walked as f64 / self.exposure.figures.stripes.total.max(1) as f64
+        1.0 - self.exposure.uncounted() as f64 / self.exposure.total.max(1) as f64
     }
 }

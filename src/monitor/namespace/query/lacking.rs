@@ -13,21 +13,11 @@ use crate::monitor::store::{Read, StoreError};
 use crate::types::{ServerId, ShardIndex, StripeId};
 use crate::wire::shards::ShardId;
 
-/// A live stripe that has some of the shards in question.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Lacking {
-    pub(super) stripe: StripeId,
-    /// How many of its shards are affected.
-    pub(super) shards: u64,
-    /// Whether it is also thin.
-    pub(super) thin: bool,
-}
-
 /// Shards that are known to be lost, each with the server that lost it. An entry does not count if
 /// the stripe has since moved the shard to another server.
 pub type Lost = BTreeSet<(ShardId, ServerId)>;
 
-type Found = Result<(StripeId, bool), StoreError>;
+type Found = Result<StripeId, StoreError>;
 
 /// Iterates in ascending order over the live stripes that any source yields.
 pub(super) struct AllLacking<'a> {
@@ -35,7 +25,7 @@ pub(super) struct AllLacking<'a> {
 }
 
 struct Source<'a> {
-    next: Option<(StripeId, bool)>,
+    next: Option<StripeId>,
     rest: Box<dyn Iterator<Item = Found> + 'a>,
 }
 
@@ -51,30 +41,27 @@ impl<'a> AllLacking<'a> {
         let mut sources = vec![Source::new(lost_elsewhere(read, servers, lost, from))?];
         for &server in servers {
             let held = scan(read, &keys::shards_from(server, from));
-            let held = held.map(|found| found.map(|((_, stripe), shard)| (stripe, shard.thin)));
+            let held = held.map(|found| found.map(|((_, stripe), _)| stripe));
             sources.push(Source::new(held)?);
         }
         Ok(Self { sources })
     }
 
-    fn step(&mut self) -> Result<Option<Lacking>, StoreError> {
-        let Some((stripe, thin)) = self.sources.iter().filter_map(|source| source.next).min()
-        else {
+    fn step(&mut self) -> Result<Option<StripeId>, StoreError> {
+        let Some(stripe) = self.sources.iter().filter_map(|source| source.next).min() else {
             return Ok(None);
         };
-        let mut shards = 0;
         for source in &mut self.sources {
-            while source.next.is_some_and(|(next, _)| next == stripe) {
-                shards += 1;
+            while source.next == Some(stripe) {
                 source.step()?;
             }
         }
-        Ok(Some(Lacking { stripe, shards, thin }))
+        Ok(Some(stripe))
     }
 }
 
 impl Iterator for AllLacking<'_> {
-    type Item = Result<Lacking, StoreError>;
+    type Item = Found;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.step().transpose()
@@ -102,10 +89,8 @@ fn lost_elsewhere<'a>(
 ) -> impl Iterator<Item = Found> + 'a {
     let elsewhere = move |(_, server): &&(ShardId, ServerId)| !servers.contains(server);
     let lacking = move |(shard, server): &(ShardId, ServerId)| {
-        let stripe = holder(read, *shard).transpose()?;
-        stripe
-            .map(|(stripe, named)| (named == *server).then_some((shard.stripe, stripe.thin)))
-            .transpose()
+        let holder = holder(read, *shard).transpose()?;
+        holder.map(|named| (named == *server).then_some(shard.stripe)).transpose()
     };
     let from = ShardId { stripe: from, index: ShardIndex(0) };
     lost.range((from, ServerId(0))..).filter(elsewhere).filter_map(lacking)
@@ -115,17 +100,13 @@ fn lost_elsewhere<'a>(
 pub fn still_lost(read: &dyn Read, lost: &Lost) -> Result<Vec<ShardId>, StoreError> {
     let is_lost = |(shard, server): &(ShardId, ServerId)| {
         let holder = holder(read, *shard).transpose()?;
-        holder.map(|(_, named)| (named == *server).then_some(*shard)).transpose()
+        holder.map(|named| (named == *server).then_some(*shard)).transpose()
     };
     lost.iter().filter_map(is_lost).collect()
 }
 
-/// Returns a shard's stripe and the server that should have the shard, or `None` if the stripe is
-/// not live.
-fn holder(read: &dyn Read, shard: ShardId) -> Result<Option<(Stripe, ServerId)>, StoreError> {
+/// Returns the server that should have a shard, or `None` if its stripe is not live.
+fn holder(read: &dyn Read, shard: ShardId) -> Result<Option<ServerId>, StoreError> {
     let stripe = get(read, &keys::stripe(shard.stripe))?.filter(Stripe::is_live);
-    Ok(stripe.and_then(|stripe| {
-        let server = stripe.record.shards.get(usize::from(shard.index.0))?.server;
-        Some((stripe, server))
-    }))
+    Ok(stripe.and_then(|stripe| Some(stripe.record.shards.get(usize::from(shard.index.0))?.server)))
 }

@@ -70,7 +70,7 @@ pub fn impaired(
     let servers = absences.missed.iter().chain(leaving).copied().collect();
     let (mut found, mut looked_at) = (Vec::new(), 0);
     for lacking in AllLacking::new(read, &servers, &absences.lost, walk.from)? {
-        let id = lacking?.stripe;
+        let id = lacking?;
         if found.len() >= walk.found_max || looked_at >= walk.looked_at_max {
             return Ok((found, Some(id)));
         }

@@ -1,14 +1,13 @@
 //! Reports the redundancy of stripes, now and after further losses.
 //!
-//! In a healthy cluster this reads two counters per volume, however many stripes there are.
-//! Otherwise it examines only the stripes with missing shards ([`lacking`](super::lacking)).
-//! There can be millions of those, so the leader uses [`exposure`](super::exposure) for outages,
-//! and the simulator checks its results against this module.
+//! These queries are simple, but read every stripe or every affected one. There can be millions, so
+//! the leader uses [`exposure`](super::exposure), and the simulator checks its results against this
+//! module.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::keys;
-use super::super::records::{Stripe, Usage, Volume};
+use super::super::records::{Stripe, Volume};
 use super::super::txn::{get, scan};
 use super::lacking::{AllLacking, Lost};
 use super::owners;
@@ -27,26 +26,15 @@ pub fn stripes_status(
     not_up: &BTreeSet<ServerId>,
     lost: &Lost,
 ) -> Result<StripesStatus, StoreError> {
-    let mut status = StripesStatus::default();
-    for usage in scan(read, &keys::all::<Usage>()) {
-        let (_, Usage { stripes, thin, .. }) = usage?;
-        status.total += stripes;
-        status.at_risk += thin;
-    }
-    let mut some_have_no_parity = false;
-    for volume in scan(read, &keys::all::<Volume>()) {
-        some_have_no_parity |= volume?.1.policy.width.parity == 0;
-    }
-    for lacking in AllLacking::new(read, not_up, lost, StripeId(0))? {
-        let lacking = lacking?;
-        status.missing_shards += lacking.shards;
-        status.at_risk += u64::from(!lacking.thin);
-        // Read the stripe's record only if it could be unreadable.
-        if (lacking.shards > 1 || lacking.thin || some_have_no_parity)
-            && let Some(stripe) = get(read, &keys::stripe(lacking.stripe))?
-        {
-            status.unreadable += u64::from(lacking.shards > u64::from(stripe.record.width.parity));
-        }
+    let (mut status, required) = (StripesStatus::default(), required_parity(read)?);
+    for stripe in live(read) {
+        let Stripe { record, volume, .. } = stripe?;
+        let missing = missing(&record, not_up, lost).count() as u64;
+        let lacks_parity = required.get(&volume).is_some_and(|full| record.width.parity < *full);
+        status.total += 1;
+        status.missing_shards += missing;
+        status.at_risk += u64::from(missing > 0 || lacks_parity);
+        status.unreadable += u64::from(missing > record.width.parity.into());
     }
     Ok(status)
 }
@@ -60,7 +48,7 @@ pub fn losses(
 ) -> Result<Losses, StoreError> {
     let mut losses = Losses::default();
     for lacking in AllLacking::new(read, away, lost, StripeId(0))? {
-        let id = lacking?.stripe;
+        let id = lacking?;
         let Some(stripe) = get(read, &keys::stripe(id))?.filter(Stripe::is_live) else { continue };
         let missing = missing(&stripe.record, away, lost).count();
         let parity = usize::from(stripe.record.width.parity);
@@ -81,30 +69,28 @@ pub fn losses(
 /// servers and shards while all data stays readable. Volumes without parity are ignored, because
 /// they are not meant to survive a loss.
 pub fn to_spare(read: &dyn Read, away: &BTreeSet<ServerId>, lost: &Lost) -> Result<u8, StoreError> {
-    let (mut spare, mut careless) = (None, BTreeSet::new());
-    let mut least = |parity: u8| spare = Some(spare.map_or(parity, |spare: u8| spare.min(parity)));
-    for volume in scan(read, &keys::all::<Volume>()) {
-        let (id, Volume { policy, .. }) = volume?;
-        let Usage { stripes, thin, .. } = super::usage(read, id)?;
-        match policy.width.parity {
-            0 => drop(careless.insert(id)),
-            // At worst, thin stripes were written with the minimum number of copies.
-            _ if thin > 0 => least(policy.min_copies.saturating_sub(1)),
-            parity if stripes > 0 || id == VolumeId::ROOT => least(parity),
-            _ => {}
-        }
-    }
-    for lacking in AllLacking::new(read, away, lost, StripeId(0))? {
-        let id = lacking?.stripe;
-        let Some(stripe) = get(read, &keys::stripe(id))?.filter(Stripe::is_live) else { continue };
-        if !careless.contains(&stripe.volume) {
-            let missing = missing(&stripe.record, away, lost).count();
-            least(
-                stripe.record.width.parity.saturating_sub(u8::try_from(missing).unwrap_or(u8::MAX)),
-            );
-        }
+    let required = required_parity(read)?;
+    let mut spare = required.get(&VolumeId::ROOT).copied();
+    for stripe in live(read) {
+        let Stripe { record, volume, .. } = stripe?;
+        let Some(&full) = required.get(&volume) else { continue };
+        let missing = u8::try_from(missing(&record, away, lost).count()).unwrap_or(u8::MAX);
+        let left = record.width.parity.saturating_sub(missing).min(full);
+        spare = Some(spare.map_or(left, |spare| spare.min(left)));
     }
     Ok(spare.unwrap_or(0))
+}
+
+/// Returns the parity that each volume requires now, omitting the volumes that require none.
+pub(super) fn required_parity(read: &dyn Read) -> Result<BTreeMap<VolumeId, u8>, StoreError> {
+    let volumes = scan(read, &keys::all::<Volume>());
+    let all = volumes.map(|found| found.map(|(id, volume)| (id, volume.policy.width.parity)));
+    all.filter(|found| !matches!(found, Ok((_, 0)))).collect()
+}
+
+fn live(read: &dyn Read) -> impl Iterator<Item = Result<Stripe, StoreError>> {
+    let all = scan(read, &keys::all::<Stripe>()).map(|found| found.map(|(_, stripe)| stripe));
+    all.filter(|found| found.as_ref().map_or(true, Stripe::is_live))
 }
 
 /// Returns the missing shards of a stripe, in index order.

@@ -340,7 +340,7 @@ fn recount(world: &World, not_up: &BTreeSet<ServerId>, lost: &query::Lost) -> St
 }
 
 #[test]
-fn the_risk_of_stripes_is_told_without_looking_at_all() {
+fn the_status_counts_stripes_that_lack_shards_or_parity() {
     let mut world = World::new(1);
     let file = world.file(0, "f");
     for n in 0..40 {

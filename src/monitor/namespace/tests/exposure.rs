@@ -38,6 +38,23 @@ fn mixed_world() -> (World, Vec<ServerId>) {
     (world, servers)
 }
 
+fn parity(parity: u8) -> VolumeChanges {
+    VolumeChanges { parity: Some(parity), ..VolumeChanges::default() }
+}
+
+fn set_parity(world: &mut World, directory: Ino, to: u8) {
+    assert_eq!(world.act(Action::SetVolume { directory, changes: parity(to) }), Outcome::Done);
+}
+
+/// Returns the stripes at risk and the domains to spare while all servers are up.
+fn risk(world: &World) -> (u64, u8) {
+    let (read, outage) = (&world.store, &Outage::default());
+    assert!(check_outage(world, outage));
+    let exposure = Exposure::from_counts(read, Some(&scanned(read)), outage).unwrap();
+    let Figures { stripes, to_spare } = exposure.unwrap().figures();
+    (stripes.at_risk, to_spare)
+}
+
 fn scanned(read: &dyn Read) -> ShardCounts {
     let mut counts = ShardCounts::empty(read).unwrap();
     assert_eq!(counts.scan(read, StripeId(0)).unwrap(), None);
@@ -71,7 +88,7 @@ fn check_outage(world: &World, outage: &Outage) -> bool {
 
 #[test]
 fn the_counts_are_exact_for_one_domain_and_a_walk_for_any_outage() {
-    let (world, all) = mixed_world();
+    let (mut world, all) = mixed_world();
     // Some of these stripes are dead, and each server is also said to have lost shards that it does
     // not hold.
     let mut damaged = ShardSet::default();
@@ -79,7 +96,8 @@ fn the_counts_are_exact_for_one_domain_and_a_walk_for_any_outage() {
         let stripe = StripeId(world.live_stripes()[0].0 + 3 * n + n % 2);
         damaged.insert(ShardId { stripe, index: ShardIndex(n as u8 % 3) });
     }
-    for set in 0..16 {
+    for (parity, set) in (0..3).flat_map(|parity| (0..16).map(move |set| (parity, set))) {
+        set_parity(&mut world, Ino::ROOT, parity);
         let servers: BTreeSet<_> = (0..4).filter(|n| set >> n & 1 == 1).map(|n| all[n]).collect();
         let is_one_domain = servers.len() < 2 || set == 0b1001;
         for shards in [ShardSet::default(), damaged.clone()] {
@@ -89,6 +107,54 @@ fn the_counts_are_exact_for_one_domain_and_a_walk_for_any_outage() {
             assert_eq!(check_outage(&world, &outage), is_one_domain, "{outage:?}");
         }
     }
+}
+
+#[test]
+fn stripes_are_judged_by_the_current_parity_of_their_volume() {
+    let mut world = World::new(1);
+    let file = world.file(0, "f");
+    world.write(0, &[piece(file, 0, BLOCK, 0)]);
+    assert_eq!(risk(&world), (0, 1));
+    set_parity(&mut world, Ino::ROOT, 2);
+    assert_eq!(risk(&world), (1, 1));
+    // This stripe has one parity shard too, and is marked as thin for good.
+    world.write(0, &[piece(file, BLOCK, BLOCK, 0)]);
+    assert_eq!(risk(&world), (2, 1));
+    set_parity(&mut world, Ino::ROOT, 1);
+    assert_eq!(risk(&world), (0, 1));
+}
+
+#[test]
+fn an_inner_volume_has_its_own_parity() {
+    let mut world = World::new(1);
+    let directory = world.directory(Ino::ROOT, "inner");
+    assert_eq!(world.act(Action::CreateVolume { directory, changes: parity(1) }), Outcome::Done);
+    let file = world.create(0, directory, "f", FileKind::Regular);
+    world.write(0, &[piece(file, 0, BLOCK, 0)]);
+    set_parity(&mut world, Ino::ROOT, 2);
+    assert_eq!(risk(&world), (0, 1));
+    set_parity(&mut world, directory, 0);
+    assert_eq!(risk(&world), (0, 2), "a volume without parity promises nothing");
+    set_parity(&mut world, directory, 3);
+    assert_eq!(risk(&world), (1, 1));
+    world.op(0, truncate(file, 0)).unwrap();
+    assert_eq!(risk(&world), (0, 2));
+}
+
+#[test]
+fn without_counts_no_stripe_is_known_to_be_safe() {
+    let mut world = World::new(1);
+    let uncounted = |world: &World| {
+        let exposure = Exposure::from_counts(&world.store, None, &Outage::default());
+        let exposure = exposure.unwrap().expect("it needs no walk");
+        assert_eq!(exposure.losses(&world.store).unwrap(), Default::default());
+        let Figures { stripes, to_spare } = exposure.figures();
+        (stripes.at_risk, stripes.missing_shards, to_spare)
+    };
+    assert_eq!(uncounted(&world), (0, 0, 1));
+    let file = world.file(0, "f");
+    world.write(0, &[piece(file, 0, BLOCK, 0)]);
+    assert_eq!(uncounted(&world), (1, 0, 0));
 }
 
 #[test]

@@ -193,6 +193,22 @@ fn with_one_domain_absent_the_records_read_do_not_grow_with_the_stripes() {
 }
 
 #[test]
+fn status_follows_a_change_of_parity_at_once_and_reads_no_stripe() {
+    simulate(async || {
+        let filled = Filled::with(10).await;
+        for (parity, at_risk) in [(2, 10), (1, 0)] {
+            let changes = VolumeChanges { parity: Some(parity), ..VolumeChanges::default() };
+            filled.ask(admin::Request::SetVolume { directory: Ino::ROOT, changes }).await.unwrap();
+            filled.reads(PER_STRIPE);
+            let status = filled.status().await;
+            assert_eq!(filled.leader().outlook(&[]).await.unwrap().domains_to_spare, 1);
+            assert_eq!((status.stripes.at_risk, filled.reads(PER_STRIPE)), (at_risk, 0));
+            assert!(!is_estimate(&status));
+        }
+    });
+}
+
+#[test]
 fn status_does_not_read_the_shards_of_a_draining_or_wiped_server() {
     simulate(async || {
         let filled = Filled::with(1100).await;
