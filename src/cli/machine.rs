@@ -3,7 +3,7 @@
 use super::options::consent;
 use crate::host::config::find;
 use crate::host::text::print;
-use crate::tools::admin::fleet::Fleet;
+use crate::tools::admin::fleet::{Disks, Fleet};
 use crate::tools::admin::retirement::Retirement;
 use crate::tools::admin::{self, Admin, machines};
 use crate::types::level::DESCRIPTION_LEVEL;
@@ -49,10 +49,10 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
     match command {
         Command::List { json } => admin::run(&cluster, async |admin| {
             let fleet = Fleet::of(admin).await?;
-            let descriptions = admin.descriptions().await?.into_iter().collect();
+            let disks = Disks::of(admin, &fleet.status).await?;
             match json {
-                true => print::line(format_args!("{:#}", fleet.json(&descriptions))),
-                false => print::table(&fleet.rows(&descriptions)),
+                true => print::line(format_args!("{:#}", fleet.json(&disks))),
+                false => print::table(&fleet.rows(&disks)),
             }
             Ok(())
         }),

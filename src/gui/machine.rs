@@ -17,7 +17,7 @@ use crate::host::config::node_dir::NodeDir;
 use crate::host::config::{find, xattr};
 use crate::tools::activity::top::Top;
 use crate::tools::activity::who::Who;
-use crate::tools::admin::fleet::Fleet;
+use crate::tools::admin::fleet::{Disks, Fleet};
 use crate::tools::admin::losses::LossReport;
 use crate::tools::admin::volumes::Volume;
 use crate::tools::admin::{Admin, duties, machines, mirrors, summary, tables};
@@ -202,6 +202,10 @@ async fn status(admin: &Admin) -> anyhow::Result<Value> {
         log::debug!("there is no outlook: {error:#}");
         None
     });
+    let disks = Disks::of(admin, status).await.unwrap_or_else(|error| {
+        log::debug!("the disks cannot be listed: {error:#}");
+        Disks::default()
+    });
     let mut told = json!(status);
     told["outlook"] = json!(outlook);
     match admin.mirrors().await {
@@ -214,7 +218,7 @@ async fn status(admin: &Admin) -> anyhow::Result<Value> {
         "work": summary::work(status, outlook.as_ref()),
         "rise": summary::rise(status),
         "shared_host": summary::shared_host(&fleet.serving()),
-        "machines": fleet.json(&BTreeMap::new()),
+        "machines": fleet.json(&disks),
         "monitors": tables::monitors(status),
         "servers": tables::servers(status),
         "clients": tables::clients(status),

@@ -90,6 +90,11 @@ pub(crate) const FAST_LEVEL: u32 = 5;
 /// Kubernetes claims can be exclusive, and can have snapshots and copies.
 pub(crate) const CLAIMS_LEVEL: u32 = 5;
 
+/// Servers report the model and serial number of their drives.
+pub(crate) const DRIVE_LEVEL: u32 = 6;
+/// The leader can ask other monitors to ping a server.
+pub(crate) const PING_LEVEL: u32 = 6;
+
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Levels {

@@ -19,7 +19,7 @@ use super::queries::MapSlice;
 use super::registry::Registry;
 use super::retention::Protection;
 use super::scan::{ScanProgress, TroubleJson};
-use super::servers::{Description, Scrubbed};
+use super::servers::{Description, Drive, Scrubbed};
 use super::shards::ShardId;
 use super::trust;
 use crate::types::{
@@ -167,6 +167,8 @@ pub enum Request {
     Activity(activity::Request),
     /// Manage the volumes of Kubernetes claims. Answered by [`Response::Claims`]. Level 5.
     Claims(claims::Request),
+    /// The servers' drives. Answered by [`Response::Drives`]. Level 6.
+    Drives,
 }
 
 /// An entry in the list of snapshots.
@@ -241,6 +243,8 @@ pub enum Response {
     Activity(activity::Response),
     /// Level 5.
     Claims(claims::Response),
+    /// Level 6.
+    Drives(Vec<(ServerId, Drive)>),
 }
 
 /// The further failures that the cluster can tolerate, if members that are down or may stop at any

@@ -19,12 +19,13 @@ use super::mutations::{LastPiece, Mutation, Reply};
 use super::queries::{Answer, Query, Space};
 use super::registry::Place;
 use super::servers::{
-    Compared, Description, Heartbeat, HeartbeatReply, Inventory, Register, Registered, Usage,
+    Compared, Description, Drive, Heartbeat, HeartbeatReply, Inventory, Register, Registered, Usage,
 };
 use super::{admin, backup, recovery, trust};
 use crate::types::{
-    ClientPolicy, ClusterId, DiskRoom, Errno, Ino, LeaseStamp, MonitorId, OpSeq, PlacementMap,
-    Program, RoomKind, ServerId, SessionId, SignedNotice, SignedTicket, Slot, SlotSeq,
+    ClientPolicy, ClusterId, DiskRoom, Epoch, Errno, Ino, LeaseStamp, MonitorId, OpSeq,
+    PlacementMap, Program, RoomKind, ServerId, SessionId, SignedNotice, SignedTicket, Slot,
+    SlotSeq,
 };
 
 /// A call to a monitor.
@@ -207,6 +208,9 @@ pub enum Request {
     FastHeartbeat { heartbeat: Heartbeat, packs: Usage },
     /// [`Request::OpenSession`] for a mount that takes or retakes the hold of a volume. Level 5.
     OpenHolding { client: ClientInfo, nonce: u128, hold: Hold },
+    /// A server names its drive. This is not a sign that it works. Answered by [`Response::Done`].
+    /// Level 6.
+    DescribeDrive { server: ServerId, epoch: Epoch, drive: Drive },
 }
 
 /// A mount's new process continues the session of the process that it has replaced. The session
@@ -373,7 +377,8 @@ pub struct NodeHeartbeat {
     pub is_standby: bool,
     /// The node (machine id).
     pub node: String,
-    /// The name of each server that is not running, with the reason.
+    /// The name of each server that is not running, and of each server or monitor whose disk has
+    /// failed, with the reason. The last entry for a name counts.
     pub absent: Vec<(String, Absence)>,
 }
 
@@ -398,6 +403,26 @@ pub enum Absence {
     DiskAway(String),
     /// The server keeps failing. The text gives the latest reason.
     Failing(String),
+}
+
+impl Absence {
+    /// A dead disk is reported as [`Self::Failing`] with this prefix, which monitors of every level
+    /// can show.
+    const DISK_FAILURE: &str = "its disk has failed: ";
+    /// The text of [`Self::Failing`] for a server whose own disk may well be intact.
+    const NODE_DISK_FAILURE: &str = "the disk with the node directory has failed";
+
+    pub(crate) fn node_disk_failure() -> Self {
+        Self::Failing(Self::NODE_DISK_FAILURE.to_owned())
+    }
+
+    pub(crate) fn disk_failure(why: impl std::fmt::Display) -> Self {
+        Self::Failing(format!("{}{why}", Self::DISK_FAILURE))
+    }
+
+    pub(crate) fn is_disk_failure(&self) -> bool {
+        matches!(self, Self::Failing(why) if why.starts_with(Self::DISK_FAILURE))
+    }
 }
 
 /// The leader's reply to an agent's heartbeat.

@@ -59,6 +59,30 @@ pub struct Description {
     pub following: Option<Following>,
 }
 
+/// The label of the drive that holds a server's directory, as far as its system knows it. Level 6.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
+pub struct Drive {
+    pub model: Option<String>,
+    pub serial: Option<String>,
+}
+
+impl Drive {
+    /// The most characters in a model or a serial number.
+    const TEXT_MAX: usize = 80;
+
+    /// Reduces both texts to short lines of printable ASCII, because they come from firmware and
+    /// end up in terminals and mail. Backticks would mark a command in the web UI.
+    pub(crate) fn into_plain_text(self) -> Self {
+        let plain = |text: String| {
+            let words = text.split(|c: char| !c.is_ascii_graphic() || c == '`');
+            let mut line = Vec::from_iter(words.filter(|word| !word.is_empty())).join(" ");
+            line.truncate(Self::TEXT_MAX);
+            (!line.is_empty()).then(|| line.trim_end().to_owned())
+        };
+        Self { model: self.model.and_then(plain), serial: self.serial.and_then(plain) }
+    }
+}
+
 /// The highest numbers that a server has ever seen in the cluster. They let monitors detect that
 /// they were restored from an older state, and avoid reusing numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]

@@ -20,7 +20,7 @@ function machinesOf(status) {
   const [servers, monitors] = [members(status, 'servers'), members(status, 'monitors')];
   const all = status.says.machines.map((machine) => ({
     ...machine,
-    servers: servers.filter(({ name }) => machine.disks.some((disk) => disk.server === name)),
+    servers: servers.map((server) => ({ ...server, disk: machine.disks.find((disk) => disk.server === server.name) })).filter(({ disk }) => disk),
     monitors: monitors.filter(({ name }) => machine.monitors.includes(name)),
   }));
   return all.filter((machine) => machine.servers.length + machine.monitors.length).sort(byName);
@@ -92,7 +92,9 @@ function serverRow(server, health) {
   const [buttons, showButtons] = controls(server.name, 'May I stop it?', health);
   const [element, show] = memberRow(server, [bar, used], [buttons]);
   return [element, (now) => {
-    show({ ...now, says: { ...now.says, directory: now.dir } });
+    const { mountpoint, device, model, serial } = now.disk;
+    const known = Object.entries({ 'mount point': mountpoint, device, model, 'serial number': serial }).filter(([, text]) => text);
+    show({ ...now, says: { ...now.says, directory: now.dir, ...Object.fromEntries(known) } });
     fill(now.used_bytes, now.capacity_bytes);
     setText(used, `${now.says.used} of ${now.says.capacity}`);
     showButtons([now]);

@@ -172,6 +172,7 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
         Action::DescribeServer { server, description } => {
             servers::describe(txn, at, *server, description)?;
         }
+        Action::DescribeDrive { server, drive } => servers::describe_drive(txn, *server, drive)?,
         Action::ServerAway { server, epoch } => return servers::away(txn, at, *server, *epoch),
         Action::GiveUpServer { server, epoch } => {
             return servers::give_up(txn, at, *server, *epoch);

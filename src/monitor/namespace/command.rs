@@ -8,8 +8,8 @@ use bincode::{Decode, Encode};
 use super::trust::action::{TrustAction, TrustOutcome};
 use crate::monitor::store::Batch;
 use crate::types::level::{
-    CHAINS_LEVEL, CLAIMS_LEVEL, CONTAINERS_LEVEL, DESCRIPTION_LEVEL, FAST_LEVEL, MACHINES_LEVEL,
-    ONCE_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL, TAKE_OVER_LEVEL,
+    CHAINS_LEVEL, CLAIMS_LEVEL, CONTAINERS_LEVEL, DESCRIPTION_LEVEL, DRIVE_LEVEL, FAST_LEVEL,
+    MACHINES_LEVEL, ONCE_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL, TAKE_OVER_LEVEL,
 };
 use crate::types::{
     ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, OpSeq, Sealing, ServerChanges, ServerId,
@@ -23,7 +23,7 @@ use crate::wire::metadata::TakeOver;
 use crate::wire::mirrors::Mirror;
 use crate::wire::mutations::{Mutation, Reply};
 use crate::wire::peers::Profile;
-use crate::wire::servers::{Description, Register};
+use crate::wire::servers::{Description, Drive, Register};
 use crate::wire::shards::ShardId;
 
 /// One Raft entry: a list of actions that are applied in order and independently, each with its own
@@ -413,6 +413,13 @@ pub enum Action {
         /// The hold.
         hold: Hold,
     },
+    /// Records the model and serial number of a server's drive.
+    DescribeDrive {
+        /// The server.
+        server: ServerId,
+        /// Its drive.
+        drive: Drive,
+    },
 }
 
 /// A client's mutation, as the leader has decided to log it.
@@ -528,6 +535,7 @@ impl Action {
             Self::Claim { .. } | Self::OpenHolding { .. } => CLAIMS_LEVEL,
             Self::RegisterFastServer { .. } => FAST_LEVEL,
             Self::DescribeServer { .. } => DESCRIPTION_LEVEL,
+            Self::DescribeDrive { .. } => DRIVE_LEVEL,
             Self::TakeOver(_) => TAKE_OVER_LEVEL,
             Self::CreateTemporary { .. }
             | Self::RecordMirror { .. }

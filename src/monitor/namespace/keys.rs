@@ -53,6 +53,7 @@
 //! YA/ server:8                Goodbye    a lent server that is away
 //! YD/ server:8                Described  a server's own description
 //! YE/ number:8                EventRecord   the latest events
+//! YM/ server:8                DriveRecord   the model and serial number of a server's drive
 //! Z/ stripe:8 i:1             Move       a shard that is being moved to another server
 //! meta/cluster                Cluster
 //! meta/events                 Counter    the latest event
@@ -74,11 +75,11 @@ use smallvec::SmallVec;
 
 use super::records::{
     Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard,
-    Described, EarlyDrop, Encryption, Entry, EventRecord, Evicted, Goodbye, Grant, Guard, History,
-    HoldRecord, Holding, Inode, InodeReservation, LinkName, LockDelegation, Locks, MachineRecord,
-    Master, Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt,
-    Record, Recovery, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe,
-    Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
+    Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord, Evicted, Goodbye, Grant,
+    Guard, History, HoldRecord, Holding, Inode, InodeReservation, LinkName, LockDelegation, Locks,
+    MachineRecord, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection,
+    Range, Receipt, Record, Recovery, Reference, Reservation, Server, Session, Shard, SlotReply,
+    Snapshot, Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -325,6 +326,7 @@ keyed! {
     Goodbye "YA/" -> ServerId = |f| f.u64().map(ServerId);
     Described "YD/" -> ServerId = |f| f.u64().map(ServerId);
     EventRecord "YE/" -> u64 = |f| f.u64();
+    DriveRecord "YM/" -> ServerId = |f| f.u64().map(ServerId);
 }
 
 /// The key prefixes of the small tables, which have at most a few records per member, session or
@@ -690,6 +692,10 @@ pub(super) fn server(server: ServerId) -> Key<Server> {
 }
 
 pub(super) fn goodbye(server: ServerId) -> Key<Goodbye> {
+    key(&[&be(server.0)])
+}
+
+pub(super) fn drive(server: ServerId) -> Key<DriveRecord> {
     key(&[&be(server.0)])
 }
 

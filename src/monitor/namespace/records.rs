@@ -28,7 +28,7 @@ use crate::wire::mutations::Reply;
 use crate::wire::peers::Profile;
 use crate::wire::registry::Facts;
 use crate::wire::retention::Weakening;
-use crate::wire::servers::{Description, Register};
+use crate::wire::servers::{Description, Drive, Register};
 use crate::wire::{decode, encode_behind};
 
 /// The size of an inode record. Few records are longer.
@@ -500,6 +500,11 @@ records! {
         description: Description,
         /// When it was written.
         birth: OpSeq,
+    }
+
+    /// `YM`: the drive that holds a server's directory. Level 6.
+    DriveRecord {
+        drive: Drive,
     }
 
     /// `meta/recovery`: the recovery from which this group of monitors comes. Level 4.

@@ -9,7 +9,7 @@ use super::keys;
 use super::level;
 use super::machines;
 use super::query;
-use super::records::{Described, Goodbye, Move, Server};
+use super::records::{Described, DriveRecord, Goodbye, Move, Server};
 use super::recovery;
 use super::stripes;
 use super::trust;
@@ -22,7 +22,7 @@ use crate::types::{
     TicketKey, Weight, limits,
 };
 use crate::wire::lending;
-use crate::wire::servers::{Description, Register};
+use crate::wire::servers::{Description, Drive, Register};
 
 /// The number of deletion orders that one command drops when a server is removed. Each may also
 /// remove a tombstone.
@@ -110,6 +110,18 @@ pub(super) fn describe(
         .map_or(Ok(()), |following| recovery::followed(txn, at, (id, &server.name), following))
 }
 
+/// Records a server's drive, unless the server was removed meanwhile.
+pub(super) fn describe_drive(
+    txn: &mut Txn<'_>,
+    id: ServerId,
+    drive: &Drive,
+) -> Result<(), StoreError> {
+    if exists(txn, &keys::server(id))? {
+        txn.put(&keys::drive(id), &DriveRecord { drive: drive.clone() });
+    }
+    Ok(())
+}
+
 /// Records that a lent server has said goodbye. If it does so twice, the first time counts.
 pub(super) fn away(
     txn: &mut Txn<'_>,
@@ -171,6 +183,9 @@ pub(super) fn remove(txn: &mut Txn<'_>, at: At, name: &str) -> Result<Outcome, S
     txn.delete(&keys::server(id));
     if exists(txn, &keys::described(id))? {
         txn.delete(&keys::described(id));
+    }
+    if exists(txn, &keys::drive(id))? {
+        txn.delete(&keys::drive(id));
     }
     forget_goodbye(txn, id)?;
     trust::revoke(txn, at, Role::Server, name)?;

@@ -17,13 +17,14 @@ use crate::host::config::find::{self, Cluster};
 use crate::host::config::node_dir::NodeDir;
 use crate::host::text::print;
 use crate::types::level::{
-    CONTAINERS_LEVEL, DESCRIPTION_LEVEL, ONCE_LEVEL, OUTLOOK_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL,
+    CONTAINERS_LEVEL, DESCRIPTION_LEVEL, DRIVE_LEVEL, ONCE_LEVEL, OUTLOOK_LEVEL, RETENTION_LEVEL,
+    SURVEY_LEVEL,
 };
 use crate::types::{DiskRoom, Incarnation, PlacementMap, ServerId, SignedTicket, VolumeId};
 use crate::wire::admin::{self, Request, Response};
 use crate::wire::events::Event;
 use crate::wire::mirrors::{self, Mirror};
-use crate::wire::servers::Description;
+use crate::wire::servers::{Description, Drive};
 use crate::wire::{self, claims, metadata, retention, trust};
 
 /// The timeout for connecting to the first monitor. It allows for a few attempts.
@@ -264,6 +265,14 @@ impl Admin {
             return Ok(Vec::new());
         }
         payload!(self.ask(&Request::Descriptions).await?, Response::Descriptions)
+    }
+
+    /// Returns the servers' drives; none while the cluster's level is too low for them.
+    pub(super) async fn drives(&self) -> anyhow::Result<Vec<(ServerId, Drive)>> {
+        if self.level() < DRIVE_LEVEL {
+            return Ok(Vec::new());
+        }
+        payload!(self.ask(&Request::Drives).await?, Response::Drives)
     }
 
     /// Returns the mirrors that this client may see; none while the cluster's level is too low.

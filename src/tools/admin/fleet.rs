@@ -14,9 +14,24 @@ use crate::types::{DiskRoom, ServerId, ServerState};
 use crate::wire::admin::{Outlook, Overview, Request, Response, ServerStatus, Status};
 use crate::wire::machines::{ID_PREFIX, Liveness, Machine};
 use crate::wire::registry::Registry;
-use crate::wire::servers::Description;
+use crate::wire::servers::{Description, Drive};
 
-type Descriptions = BTreeMap<ServerId, Description>;
+/// The servers' own descriptions of their disks.
+#[derive(Default)]
+pub(crate) struct Disks {
+    descriptions: BTreeMap<ServerId, Description>,
+    drives: BTreeMap<ServerId, Drive>,
+}
+
+impl Disks {
+    pub(crate) async fn of(admin: &Admin, status: &Status) -> anyhow::Result<Self> {
+        if !answers_queries(status) {
+            return Ok(Self::default());
+        }
+        let descriptions = admin.descriptions().await?.into_iter().collect();
+        Ok(Self { descriptions, drives: admin.drives().await?.into_iter().collect() })
+    }
+}
 
 pub(crate) struct Fleet {
     pub(crate) status: Status,
@@ -96,42 +111,48 @@ impl Fleet {
     }
 
     /// Returns one row for each machine, and one more for each of its further disks.
-    pub(crate) fn rows(&self, descriptions: &Descriptions) -> Vec<Vec<String>> {
+    pub(crate) fn rows(&self, Disks { descriptions, drives }: &Disks) -> Vec<Vec<String>> {
         let mut rows = vec![tables::row([
             "MACHINE", "ADDRESS", "STATE", "ROLES", "DISK", "DEVICE", "USED", "CAPACITY", "SERVER",
-            "DUTY", "ID",
+            "DUTY", "ID", "SERIAL", "MODEL",
         ])];
         let or_dash = |text: &str| {
             if text.is_empty() { "-".to_owned() } else { text.escape_debug().to_string() }
         };
-        let disk = |server: &ServerStatus| {
+        let disk = |server: &ServerStatus, id: &str| {
             let Description { mountpoint, device, .. } =
                 descriptions.get(&server.id).cloned().unwrap_or_default();
             let sizes = [server.used_bytes, server.capacity_bytes].map(print::bytes);
             let place = [or_dash(&mountpoint), or_dash(&device)];
-            [place, sizes, [server.name.clone(), tables::duty(server)]].concat()
+            let Drive { model, serial } = drives.get(&server.id).cloned().unwrap_or_default();
+            let label = [serial, model].map(|text| or_dash(&text.unwrap_or_default()));
+            let role = [server.name.clone(), tables::duty(server), id.to_owned()];
+            [&place[..], &sizes, &role, &label].concat()
         };
         for machine in self.listed() {
-            let mut disks = machine.disks().map(disk);
+            let mut disks = machine.disks();
             let own = [machine.name, machine.host, state(&machine), &roles(&machine).join(",")];
-            let first = disks.next().unwrap_or_else(|| tables::row(["-"; 6]));
             let id = or_dash(&format!("{ID_PREFIX}{}", machine.id));
-            rows.push([own.map(or_dash).to_vec(), first, vec![id]].concat());
-            rows.extend(disks.map(|disk| [tables::row([""; 4]), disk, tables::row([""])].concat()));
+            let none = || tables::row(["-", "-", "-", "-", "-", "-", &id, "-", "-"]);
+            let first = disks.next().map_or_else(none, |server| disk(server, &id));
+            rows.push([own.map(or_dash).to_vec(), first].concat());
+            rows.extend(disks.map(|server| [tables::row([""; 4]), disk(server, "")].concat()));
         }
         rows
     }
 
     /// Returns the JSON form that docs/reference/json.md describes.
-    pub(crate) fn json(&self, descriptions: &Descriptions) -> Value {
+    pub(crate) fn json(&self, Disks { descriptions, drives }: &Disks) -> Value {
         let disk = |server: &ServerStatus| {
-            let description = descriptions.get(&server.id);
+            let (description, drive) = (descriptions.get(&server.id), drives.get(&server.id));
             json!({
                 "server": server.name,
                 "state": server.state,
                 "duty": server.duty,
                 "mountpoint": description.map(|one| &one.mountpoint),
                 "device": description.map(|one| &one.device),
+                "model": drive.map(|one| &one.model),
+                "serial": drive.map(|one| &one.serial),
                 "used_bytes": server.used_bytes,
                 "capacity_bytes": server.capacity_bytes,
             })

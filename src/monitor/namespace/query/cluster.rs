@@ -2,13 +2,15 @@
 
 use super::super::keys::{self, Keyed};
 use super::super::orphans::NOBODY;
-use super::super::records::{Cluster, Described, EventRecord, Evicted, Monitor, Server, Session};
+use super::super::records::{
+    Cluster, Described, DriveRecord, EventRecord, Evicted, Monitor, Server, Session,
+};
 use super::super::txn::{exists, get, scan, take};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{Ino, MonitorId, OpSeq, ServerId, SessionId, Slot, SlotSeq, Timestamp};
 use crate::wire::events::Event;
 use crate::wire::metadata::OldReply;
-use crate::wire::servers::Description;
+use crate::wire::servers::{Description, Drive};
 
 fn table<R: Keyed>(read: &dyn Read) -> Result<Vec<(R::Id, R)>, StoreError> {
     scan(read, &keys::all::<R>()).collect()
@@ -32,6 +34,15 @@ pub(crate) fn monitors(read: &dyn Read) -> Result<Vec<(MonitorId, Monitor)>, Sto
 /// Returns all servers.
 pub(crate) fn servers(read: &dyn Read) -> Result<Vec<(ServerId, Server)>, StoreError> {
     table(read)
+}
+
+/// Returns the drives of the servers that have named one.
+pub(crate) fn drives(read: &dyn Read) -> Result<Vec<(ServerId, Drive)>, StoreError> {
+    Ok(table::<DriveRecord>(read)?.into_iter().map(|(id, one)| (id, one.drive)).collect())
+}
+
+pub(crate) fn drive(read: &dyn Read, id: ServerId) -> Result<Drive, StoreError> {
+    Ok(get(read, &keys::drive(id))?.map(|one| one.drive).unwrap_or_default())
 }
 
 /// Returns the descriptions of the servers that have sent one.

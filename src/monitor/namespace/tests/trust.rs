@@ -4,10 +4,10 @@ use super::*;
 use crate::crypto::Role;
 use crate::monitor::namespace::records::MonitorState;
 use crate::monitor::namespace::trust::{Founding, MemberKey, TrustAction, TrustOutcome};
-use crate::types::level::MACHINES_LEVEL;
+use crate::types::level::{DRIVE_LEVEL, MACHINES_LEVEL};
 use crate::types::{MonitorGrant, MonitorId, Program};
 use crate::wire::peers::Profile;
-use crate::wire::servers::Description;
+use crate::wire::servers::{Description, Drive};
 use crate::wire::trust::{Enrolling, TokenRefusal};
 
 const HASH: TokenHash = TokenHash([7; 32]);
@@ -260,6 +260,19 @@ fn a_monitor_is_enrolled_in_the_place_of_one_that_is_lost() {
 fn profile() -> Profile {
     let (address, node) = ("a:1".to_owned(), "node".to_owned());
     Profile { address, agent: None, start: 1, program: Program::this(), node, pid: 1 }
+}
+
+#[test]
+fn a_drive_is_forgotten_with_its_server() {
+    let mut world = World::new(0);
+    assert_eq!(world.act(Action::RaiseFeatureLevel(DRIVE_LEVEL)), Outcome::Done);
+    let server = world.register("old", "attic");
+    let drive = Drive { model: None, serial: Some("WD-1".to_owned()) };
+    world.act(Action::DescribeDrive { server, drive: drive.clone() });
+    assert_eq!(query::drives(&world.store).unwrap(), [(server, drive.clone())]);
+    assert_eq!(world.act(Action::RemoveServer { name: "old".to_owned() }), Outcome::Done);
+    world.act(Action::DescribeDrive { server, drive });
+    assert_eq!(query::drives(&world.store).unwrap(), []);
 }
 
 /// The machine has been dead since before level 5. Without the label, a repeated command would

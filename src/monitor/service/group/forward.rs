@@ -307,6 +307,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::Lending(_)
         | Call::Recovery(_)
         | Call::Describe { .. }
+        | Call::DescribeDrive { .. }
         | Call::Readmit(_)
         | Call::MoveServer { .. }
         | Call::Join(_) => false,

@@ -150,6 +150,9 @@ impl Leadership {
             Request::Describe { server, description } => {
                 self.describe(caller, server, description).await
             }
+            Request::DescribeDrive { server, epoch, drive } => {
+                self.describe_drive(caller, server, epoch, drive).await
+            }
             // A caller with a certificate is a member already. The dispatcher answers `Recovery`.
             Request::Join(_) | Request::Readmit(_) | Request::Recovery(_) => {
                 Err(Refusal::Forbidden)
@@ -191,6 +194,7 @@ fn authorize(role: Role, request: &Request) -> Result<(), Refusal> {
         | Request::Inventory(_)
         | Request::Lending(_)
         | Request::Describe { .. }
+        | Request::DescribeDrive { .. }
         | Request::Backup(_) => role == Role::Server,
         Request::Ping | Request::RenewCertificate { .. } => true,
         Request::AgentHeartbeat(_) | Request::NodeHeartbeat(_) | Request::AgentReport(_) => {

@@ -220,6 +220,7 @@ impl Leadership {
                 | Request::NodeHeartbeat(_)
                 | Request::AgentReport(_)
                 | Request::MoveServer { .. }
+                | Request::DescribeDrive { .. }
         );
         let known = || query::member(&*self.store, member.role, &member.name);
         if begins && known()?.is_some_and(|member| member.revoked) {
