@@ -21,7 +21,7 @@ use crate::host::config::node_dir::{AGENT, NodeDir};
 use crate::host::text::print;
 use crate::tools::admin::agent_link::AgentLink;
 use crate::tools::admin::{Admin, block_on, summary};
-use crate::types::{Program, ServerState};
+use crate::types::{MonitorRole, Program, ServerState};
 use crate::wire::admin::{Status, counted};
 
 /// How long a process may take to exit.
@@ -189,7 +189,11 @@ async fn look(dir: &NodeDir) -> anyhow::Result<Option<Cluster>> {
         return Ok(Some(Cluster::Busy { work, timeout: listing_timeout(status.stripes.total) }));
     }
     let are_all_up = status.monitors.iter().all(|monitor| monitor.state == ServerState::Up);
-    let is_well = are_all_up && losses.at_risk + losses.unreadable == 0;
+    // A voter may answer, and yet be too far behind to commit anything.
+    let voters = status.monitors.iter().filter(|monitor| monitor.role != MonitorRole::Learner);
+    let has_spare_vote =
+        voters.count() < 3 || admin.outlook(&[]).await?.is_none_or(|it| it.monitors_to_spare > 0);
+    let is_well = are_all_up && has_spare_vote && losses.at_risk + losses.unreadable == 0;
     Ok(is_well.then(|| Cluster::Well { ahead: outdated_ahead(&status) }))
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 
 use super::Admin;
 use crate::types::{ServerChanges, ServerDuty, ServerState, Width};
@@ -53,8 +53,22 @@ pub(crate) async fn change(
             bail!("{why}");
         }
     }
-    for name in names {
-        admin.have_done(&Request::SetServer { name: name.clone(), changes }).await?;
+    let set = |name: &str, changes| Request::SetServer { name: name.to_owned(), changes };
+    let mut before = if names.len() > 1 { admin.status().await?.servers } else { Vec::new() };
+    for (done, name) in names.iter().enumerate() {
+        let Err(refusal) = admin.have_done(&set(name, changes)).await else { continue };
+        before.retain(|server| names[..done].contains(&server.name));
+        for server in &before {
+            let undo = ServerChanges {
+                duty: changes.duty.and(Some(server.duty)),
+                weight: changes.weight.and(Some(server.weight)),
+                class: changes.class.and(Some(server.storage_class())),
+            };
+            admin.have_done(&set(&server.name, undo)).await.with_context(|| {
+                format!("{refusal:#}; {} stays changed (see `okapifs server list`)", server.name)
+            })?;
+        }
+        return Err(refusal);
     }
     Ok(())
 }
