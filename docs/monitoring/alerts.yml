@@ -29,7 +29,7 @@ groups:
         expr: max without (instance, unit) (okapifs_server_up{server!~"lent-.*"} unless on (instance) okapifs:stale) == 0
         for: 15m
         annotations:
-          summary: "{{ $labels.server }} is down: start its machine, or `okapifs server remove {{ $labels.server }}` once its data is rebuilt"
+          summary: "{{ $labels.server }} is down: `okapifs status` says whether to start its machine or replace its disk"
       - alert: OkapiFSIsFillingUp
         expr: sum without (instance, unit, server) (okapifs_server_used_bytes unless okapifs_server_fast == 1 unless on (instance) okapifs:stale) > 0.85 * sum without (instance, unit, server) (okapifs_server_capacity_bytes unless okapifs_server_fast == 1 unless on (instance) okapifs:stale)
         for: 10m

@@ -303,12 +303,12 @@ fn remove(Remove { name, consent }: &Remove, cluster: Option<&str>) -> anyhow::R
             let removed = admin.have_done(&Request::RemoveServer { name: name.clone() }).await;
             if removed.is_err() && *state != ServerState::Up {
                 print::note(format_args!(
-                    "{name} is not running, but its disk may be intact. Before you remove any file, see `okapifs status`; `okapifs server add --disk DIR` brings back a disk that has moved"
+                    "{name} is down. Before you remove any file, see `okapifs status`: its disk may be intact. `okapifs server add --disk DIR` brings back a disk that has moved, or adds a new one on which the data is rebuilt"
                 ));
             }
             removed?;
             print::line(format_args!(
-                "{name} at {address} is gone for good; next: remove its directory {dir} (if that is a link, also its target)"
+                "{name} at {address} is gone for good; next: remove its directory {dir} if it still exists (for a link to a working disk, also its target)"
             ));
         }
         Ok(())

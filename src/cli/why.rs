@@ -12,7 +12,7 @@ use crate::tools::admin::extents::{metadata, slice, slices};
 use crate::tools::admin::safety::Safety;
 use crate::tools::admin::{self, Admin, payload, summary};
 use crate::types::{Ino, StripeRecord};
-use crate::wire::admin::{Request, Response};
+use crate::wire::admin::{Request, Response, Status};
 use crate::wire::shards::ShardId;
 
 /// Show how many server failures a file can survive now, and why.
@@ -55,7 +55,7 @@ async fn explain(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Resu
     let asked = Request::Lost(stripes.keys().copied().collect());
     let lost = payload!(admin.ask(&asked).await?, Response::Lost)?;
     let lost: BTreeSet<ShardId> = lost.into_iter().collect();
-    let servers = admin.status().await?.servers;
+    let Status { servers, reasons: mut problems, .. } = admin.status().await?;
     let scanning = servers.iter().filter(|server| server.scan().is_some());
     let scanning = scanning.map(|server| server.id).collect();
     let mut safety = Safety::of(stripes.values(), parity, &placement, &lost, &scanning);
@@ -76,7 +76,11 @@ async fn explain(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Resu
             reasons.extend(missed.map(|_| summary::away(&away)));
         }
     }
-    for reason in reasons.into_iter().chain(safety.reasons(&placement)) {
+    // Only the monitors know whether a server's disk has failed, or its port is blocked.
+    let used = BTreeSet::from_iter(stripes.values().flat_map(|it| &it.shards).map(|it| it.server));
+    let is_used = |word: &str| servers.iter().any(|it| it.name == word && used.contains(&it.id));
+    problems.retain(|problem| problem.split([' ', ',', ':', '.']).any(is_used));
+    for reason in reasons.into_iter().chain(safety.reasons(&placement)).chain(problems) {
         print::line(format_args!("  {reason}"));
     }
     Ok(())

@@ -27,10 +27,10 @@ pub(crate) struct DiskServer {
 /// Returns the servers in `disk`, or the server whose directory `disk` is. Removed ones are left
 /// out.
 pub(crate) fn servers_on(disk: &Path) -> anyhow::Result<Vec<DiskServer>> {
-    let unreadable = || format!("{} cannot be read: mount the disk", disk.display());
-    let mut homes = vec![std::path::absolute(disk).with_context(unreadable)?];
-    for entry in fs::read_dir(&homes[0]).with_context(unreadable)? {
-        let entry = entry.with_context(unreadable)?;
+    let unreadable = |error| new_server::unreadable(disk, error);
+    let mut homes = vec![std::path::absolute(disk).map_err(unreadable)?];
+    for entry in fs::read_dir(&homes[0]).map_err(unreadable)? {
+        let entry = entry.map_err(unreadable)?;
         let unit = entry.file_name().to_str().and_then(node_dir::unit);
         homes.extend(unit.filter(|unit| unit.role == Role::Server).map(|_| entry.path()));
     }

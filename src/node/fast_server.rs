@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use rustix::fs::{major, minor};
 
 use super::new_server::{self, Kind};
@@ -15,8 +15,7 @@ use crate::host::text::print;
 /// server, which is then drained.
 pub(crate) fn refuse_second(dir: &NodeDir, disk: Option<&Path>) -> anyhow::Result<()> {
     let disk = disk.unwrap_or(dir.root());
-    let wanted = device(disk)
-        .with_context(|| format!("{} cannot be read: mount the disk", disk.display()))?;
+    let wanted = fs::metadata(disk).map_err(|error| new_server::unreadable(disk, error))?.dev();
     // After `okapifs up`, one machine behaves like several.
     if new_server::common_domain(dir)?.is_some() {
         for name in new_server::there_of(dir, Kind::Fast)? {

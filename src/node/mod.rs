@@ -8,17 +8,20 @@
 //! | [`locked_volume`] | empty a volume whose key is lost |
 //! | `ports`, [`listen`], `domains` | assign addresses and failure domains |
 //! | [`agent`], [`units`], [`systemd`] | run the agent, and tell it which processes the node has |
+//! | `absence`, `drive` | tell a dead disk from a missing one, and read its serial number |
 //! | `notify` | run a program when the cluster's health changes |
 //! | [`mirrors`] | follow the schedule of mirrors |
 //! | [`mount`] | the mount daemon, its keeper, and its replacement during an upgrade |
 //! | `run_*` | run one process from its configuration file |
 //! | [`readiness`], [`deadline`], [`upgrade`], [`stop`] | wait for, restart and stop the node's processes |
 
+mod absence;
 pub(crate) mod agent;
 pub(crate) mod create;
 pub(crate) mod deadline;
 pub(crate) mod disks;
 mod domains;
+mod drive;
 mod enroll;
 pub(crate) mod fast_server;
 pub(crate) mod join;

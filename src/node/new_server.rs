@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
+use parking_lot::Mutex;
 
 use super::enroll::enroll;
 use super::ports;
@@ -14,7 +17,7 @@ use crate::crypto::Issued;
 use crate::env::system::{credentials, node};
 use crate::host::agent::stages::Role;
 use crate::host::config::node_dir::{NodeDir, make_dir};
-use crate::host::config::{ConfigFile, ServerFile, find};
+use crate::host::config::{ConfigFile, ServerFile, find, member_disk};
 use crate::host::text::print;
 use crate::server::Sharers;
 use crate::tools::admin;
@@ -22,6 +25,10 @@ use crate::tools::admin::fleet::Fleet;
 use crate::types::level::FAST_LEVEL;
 use crate::wire::registry::FIRST_MACHINE;
 use crate::wire::trust::{Enrolled, Enrolling, server_name};
+
+/// How long a count of [`sharers`] is reused, for each server of the node. Every server counts all
+/// the others, so the cost would otherwise grow with the square of their number.
+const SHARERS_LIFETIME: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -129,9 +136,20 @@ pub(crate) fn refuse_taken(dir: &NodeDir, disks: &[PathBuf]) -> anyhow::Result<(
         let on = home.parent().context("a server's directory is in another")?;
         taken.push((name, fs::metadata(on)?));
     }
+    let servers = if dir.root().exists() { dir.servers()? } else { Vec::new() };
+    for name in servers {
+        if dir.load::<ServerFile>(&name).is_err_and(|error| error.is::<member_disk::NoAnswer>()) {
+            let home = fs::read_link(dir.of(&name))?;
+            let is_its =
+                |disk| std::path::absolute(disk).is_ok_and(|it| home.parent() == Some(&it));
+            ensure!(
+                !disks.iter().any(is_its),
+                "{name} uses that disk, which does not answer: see `okapifs status`"
+            );
+        }
+    }
     for disk in disks {
-        let is = fs::metadata(disk)
-            .with_context(|| format!("{} cannot be read: mount the disk", disk.display()))?;
+        let is = fs::metadata(disk).map_err(|error| unreadable(disk, error))?;
         let on_same_disk = |(_, other): &&(String, Metadata)| other.dev() == is.dev();
         let is_taken = |(_, other): &(String, Metadata)| {
             let is_own = own.as_ref().is_some_and(|own| own.dev() == is.dev());
@@ -154,17 +172,38 @@ pub(crate) fn refuse_taken(dir: &NodeDir, disks: &[PathBuf]) -> anyhow::Result<(
     Ok(())
 }
 
+/// Explains an error on a disk that the user has named.
+pub(super) fn unreadable(disk: &Path, error: io::Error) -> anyhow::Error {
+    let error = anyhow::Error::from(error);
+    let advice = match member_disk::has_failed(&error) {
+        true => "that disk has failed; see \"Replace a dead disk\" in docs/servers.md",
+        false => "mount the disk",
+    };
+    error.context(format!("{} cannot be read: {advice}", disk.display()))
+}
+
 /// Returns a function that counts the node's main servers on the same filesystem as `home`. A fast
 /// server gets no share of the free space, because it shrinks when the others grow.
 pub(crate) fn sharers(home: &Path) -> anyhow::Result<Sharers> {
     let home = std::path::absolute(home)?;
     let dir = NodeDir::new(home.parent().unwrap_or(&home))?;
+    let latest = Mutex::new((1, Instant::now()));
     Ok(Arc::new(move || {
-        let device = |path: &Path| fs::metadata(path).map(|home| home.dev()).ok();
-        let own = device(&home);
-        let all = there_of(&dir, Kind::Main).unwrap_or_default();
-        let sharing = all.iter().filter(|name| device(&dir.of(name)) == own).count();
-        sharing.max(1) as u64
+        let (count, expiry) = *latest.lock();
+        if Instant::now() < expiry {
+            return count;
+        }
+        let own = fs::metadata(&home).map(|home| home.dev()).ok();
+        let shares = move |other: &Path| {
+            let is_beside = Some(fs::metadata(other)?.dev()) == own;
+            Ok(is_beside && ServerFile::load(other).is_ok_and(|file| !file.removed && !file.fast))
+        };
+        let names = dir.servers().unwrap_or_default();
+        let sharing =
+            names.iter().filter(|it| member_disk::visit(&dir.of(it), shares).unwrap_or(false));
+        let count = sharing.count().max(1) as u64;
+        *latest.lock() = (count, Instant::now() + SHARERS_LIFETIME * names.len() as u32);
+        count
     }))
 }
 
@@ -218,13 +257,17 @@ pub(super) fn main_count(dir: &NodeDir) -> anyhow::Result<usize> {
 
 /// A server whose configuration cannot be read counts as a main server.
 fn kind_of(home: &Path) -> Kind {
-    if ServerFile::load(home).is_ok_and(|file| file.fast) { Kind::Fast } else { Kind::Main }
+    if member_disk::visit(home, ServerFile::load).is_ok_and(|file| file.fast) {
+        Kind::Fast
+    } else {
+        Kind::Main
+    }
 }
 
 /// Returns this machine's servers whose disks are present and whose configuration is readable.
 pub(crate) fn there(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
     let mut servers = dir.live_servers()?;
-    servers.retain(|name| ServerFile::load(&dir.of(name)).is_ok());
+    servers.retain(|name| dir.load::<ServerFile>(name).is_ok());
     Ok(servers)
 }
 

@@ -49,8 +49,8 @@ pub(crate) fn next_in_row(dir: &NodeDir, role: Role) -> anyhow::Result<ReservedP
     let address = NodeAddress::of_agent(&AgentFile::load(&dir.agent())?.listen)?;
     // A member whose file cannot be read reports that itself.
     let (servers, monitors) = (dir.live_servers()?, dir.live_monitors()?);
-    let of_servers = servers.iter().flat_map(|name| ServerFile::load(&dir.of(name)));
-    let of_monitors = monitors.iter().flat_map(|name| MonitorFile::load(&dir.of(name)));
+    let of_servers = servers.iter().flat_map(|name| dir.load::<ServerFile>(name));
+    let of_monitors = monitors.iter().flat_map(|name| dir.load::<MonitorFile>(name));
     let taken: Vec<String> =
         of_servers.map(|file| file.listen).chain(of_monitors.map(|file| file.listen)).collect();
     // Servers whose disks are not mounted have ports, too.

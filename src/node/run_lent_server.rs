@@ -11,9 +11,9 @@ use tokio::sync::{oneshot, watch};
 use super::run_server;
 use crate::env::system::lock::LockError;
 use crate::env::task;
-use crate::host::agent::daemon::{serving_runtime, until_asked};
+use crate::host::agent::daemon::until_asked;
 use crate::host::config::address::NodeAddress;
-use crate::host::config::{ClientFile, ConfigFile, ServerFile};
+use crate::host::config::{ClientFile, ConfigFile, ServerFile, member_disk};
 use crate::node::mount::lender::LentDir;
 use crate::server::{self, Config, RunError};
 
@@ -45,7 +45,7 @@ pub(crate) fn run(config_dir: &Path) -> anyhow::Result<()> {
         let ready = |address, _| log::info!("ready at {address}");
         server::run(Config { listen, ..config }, ready, shutdown).await
     };
-    let ended = task::block_on(&serving_runtime()?, async {
+    let ended = run_server::block_on(async {
         tokio::select! {
             ended = until_asked(serving, end.clone()) => ended,
             never = watching => never,
@@ -58,10 +58,17 @@ pub(crate) fn run(config_dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Resolves when the server's binary or configuration has changed.
+/// Resolves when the server's binary or configuration has changed. A dead disk is not a change,
+/// because the server would then say goodbye and count as merely away.
 async fn outdated(dir: &LentDir, file: &ServerFile) {
     let is_replaced = || std::env::current_exe().is_ok_and(|program| !program.exists());
-    while dir.file().is_ok_and(|now| now.as_ref() == Some(file)) && !is_replaced() {
+    while !is_replaced() {
+        let home = dir.path().to_owned();
+        match task::blocking(move || ServerFile::load(&home)).await {
+            Ok(Ok(now)) if now == *file => {}
+            Ok(Err(error)) if member_disk::has_failed(&error) => {}
+            _ => return,
+        }
         tokio::time::sleep(LOOK_INTERVAL).await;
     }
 }

@@ -1,11 +1,12 @@
 //! Runs a storage server from its directory.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use tokio::sync::watch;
 
-use super::new_server;
+use super::{drive, new_server};
 use crate::crypto::Credentials;
 use crate::env::system::recovery;
 use crate::env::task;
@@ -13,10 +14,10 @@ use crate::fuse;
 use crate::host::agent::daemon::{Daemon, serving_runtime, until_asked};
 use crate::host::config::address::refuse_wildcard;
 use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{ConfigFile, ServerFile, find};
+use crate::host::config::{ConfigFile, ServerFile, find, member_disk};
 use crate::server::store::Limits;
 use crate::server::{self, Config, JoinError, RunError};
-use crate::wire::servers::Description;
+use crate::wire::servers::{Description, Drive};
 
 /// Default of `rebuild_share`: the percentage of its time that a server spends on rebuilding while
 /// it serves clients. Clients should keep 90% of their speed, and a client that reads one small
@@ -24,6 +25,10 @@ use crate::wire::servers::Description;
 const REBUILD_SHARE: u64 = 7;
 /// Default of `packs_bytes`. A start reads all packs, and an SSD reads this much in seconds.
 const PACKS_BYTES: u64 = 4 << 30;
+/// How long a server that has stopped waits for its remaining disk jobs.
+const LAST_JOBS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a server checks that its directory still exists.
+const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the server in `dir` until it is asked to end. `overrides` are `KEY=VALUE` settings.
 pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::Result<()> {
@@ -34,17 +39,48 @@ pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::
     refuse_wildcard(file.advertise.as_ref().unwrap_or(&file.listen))?;
     let node = std::path::absolute(dir)?.parent().map(NodeDir::new).transpose()?;
     let node = node.filter(NodeDir::has_agent);
-    let config = Config { description: describe(dir, node.as_ref()), ..config(dir, &file)? };
-    task::block_on(&serving_runtime()?, async {
+    let description = describe(dir, node.as_ref());
+    // This cannot wait until it is needed, because a dead drive can vanish from sysfs.
+    let drive = drive::identify(dir, &description.device);
+    let config = Config { description, drive, ..config(dir, &file)? };
+    block_on(async {
         let ((end, shutdown), dir) = (watch::channel(false), config.dir.clone());
         let _metrics = daemon.serve_metrics(&dir, server::metrics::page);
         if let Some(node) = node {
             task::spawn(pass_on_recoveries(config.credentials.clone(), node));
         }
         let serving = server::run(config, |address, _| daemon.announce(address), shutdown);
-        note_end(&dir, until_asked(serving, end).await?)?;
+        tokio::select! {
+            ended = until_asked(serving, end) => note_end(&dir, ended?)?,
+            () = until_gone(&dir) => bail!(
+                "{} is gone, so this server has stopped: `okapifs status` says what to do next",
+                dir.display()
+            ),
+        }
         daemon.retract()
     })
+}
+
+/// Runs a server on a new runtime, and then abandons any jobs that are stuck on its disk.
+pub(super) fn block_on<T>(server: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let runtime = serving_runtime()?;
+    let ended = task::block_on(&runtime, server);
+    runtime.shutdown_timeout(LAST_JOBS_TIMEOUT);
+    ended
+}
+
+/// Returns when the directory or the link to it was removed, or its disk was unmounted lazily. The
+/// server can open no file after that, and would only keep the disk busy.
+async fn until_gone(dir: &Path) {
+    loop {
+        tokio::time::sleep(DIRECTORY_CHECK_INTERVAL).await;
+        let dir = dir.to_owned();
+        let exists = task::blocking(move || member_disk::visit(&dir, |dir| Ok(dir.try_exists()?)));
+        // After an error the server stays, because it may still be able to serve some reads.
+        if matches!(exists.await, Ok(Ok(false))) {
+            return;
+        }
+    }
 }
 
 fn describe(dir: &Path, node: Option<&NodeDir>) -> Description {
@@ -89,13 +125,20 @@ pub(crate) fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
         scrub: file.scrub(),
         says_goodbye: false,
         description: Description::default(),
+        drive: Drive::default(),
     })
 }
 
 /// Records a removal from the cluster in server.toml, so that the server is not started again.
 pub(super) fn note_end(dir: &Path, ended: Result<(), RunError>) -> anyhow::Result<()> {
     if let Err(RunError::Join(JoinError::Removed)) = &ended {
-        ServerFile::update(dir, |file| file.removed = true)?;
+        let record = |dir: &Path| ServerFile::update(dir, |file| file.removed = true);
+        member_disk::visit(dir, record).with_context(|| {
+            format!(
+                "this server was removed from the cluster, but cannot record that: remove {}",
+                dir.display()
+            )
+        })?;
     }
     ended.with_context(|| format!("the server in {} cannot continue", dir.display()))
 }

@@ -1,13 +1,12 @@
 //! The agent's view of a node directory: its units, their command lines, and the changes that the
 //! cluster makes to it.
 
-use std::fs;
-use std::io::ErrorKind;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, bail};
 
-use super::{disks, new_monitor, ports};
+use super::{absence, new_monitor, ports};
 use crate::crypto::Issued;
 use crate::env::task;
 use crate::fuse;
@@ -17,10 +16,10 @@ use crate::host::agent::starts::Starts;
 use crate::host::agent::{Node, Site};
 use crate::host::config::node_dir::{self, NodeDir, mount_unit};
 use crate::host::config::{
-    AgentFile, ClientFile, ConfigFile, MonitorFile, MountEntry, ServerFile, edit,
+    AgentFile, ClientFile, ConfigFile, MonitorFile, MountEntry, ServerFile, edit, member_disk,
 };
 use crate::node::mount::keeper::abort_if_stuck;
-use crate::wire::admin::listed;
+use crate::wire::agent::UnitStatus;
 use crate::wire::metadata::Absence;
 use crate::wire::trust::Enrolled;
 
@@ -49,8 +48,8 @@ impl Node for NodeDir {
     fn retired(&self, unit: &Unit) -> Option<String> {
         let home = self.of(&unit.name);
         let is_removed = match unit.role {
-            Role::Monitor => MonitorFile::load(&home).is_ok_and(|file| file.removed),
-            Role::Server => ServerFile::load(&home).is_ok_and(|file| file.removed),
+            Role::Monitor => self.load::<MonitorFile>(&unit.name).is_ok_and(|file| file.removed),
+            Role::Server => self.load::<ServerFile>(&unit.name).is_ok_and(|file| file.removed),
             Role::Mount | Role::Janitor | Role::Gui => false,
         };
         is_removed.then(|| {
@@ -68,11 +67,14 @@ impl Site for NodeDir {
         wants && self.live_monitors().is_ok_and(|monitors| monitors.is_empty())
     }
 
-    fn absent_servers(&self) -> Vec<(String, Absence)> {
-        absent_servers(self).unwrap_or_else(|error| {
-            log::error!("cannot determine which servers should exist: {error:#}");
-            Vec::new()
-        })
+    fn absent_members(&self, supervised: &[UnitStatus]) -> Vec<(String, Absence)> {
+        let mut names = BTreeSet::from_iter(supervised.iter().map(|unit| unit.name.clone()));
+        match Starts::open(self.agent().join("starts.json")) {
+            Ok(starts) => names.extend(starts.units().map(str::to_owned)),
+            Err(error) => log::error!("cannot determine which servers should exist: {error}"),
+        }
+        let units = names.iter().filter_map(|name| node_dir::unit(name));
+        units.filter_map(|unit| Some((unit.name.clone(), absence::of(self, &unit)?))).collect()
     }
 
     fn learn_monitors(&self, monitors: &[String]) -> Result<(), String> {
@@ -86,38 +88,6 @@ impl Site for NodeDir {
     }
 }
 
-/// Returns the servers that once ran here, but whose directories are missing.
-fn absent_servers(dir: &NodeDir) -> anyhow::Result<Vec<(String, Absence)>> {
-    let starts = Starts::open(dir.agent().join("starts.json"))?;
-    let units = starts.units().filter_map(node_dir::unit);
-    let servers = units.filter(|unit| unit.role == Role::Server);
-    let absent = servers.filter_map(|unit| Some((absence(dir, &unit.name)?, unit.name)));
-    Ok(absent.map(|(absence, name)| (name, absence)).collect())
-}
-
-/// Returns why a server's directory is missing, or `None` if it is present. A link points to a
-/// separate disk, and an empty directory may be a disk's mountpoint. Such a server is never called
-/// lost, because nothing proves that the disk which is mounted there is its own.
-fn absence(dir: &NodeDir, name: &str) -> Option<Absence> {
-    let home = dir.of(name);
-    if home.join(ServerFile::NAME).exists() {
-        return None;
-    }
-    if fs::symlink_metadata(&home).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-        return Some(Absence::Lost);
-    }
-    let Ok(there) = fs::read_link(&home) else {
-        return Some(Absence::DiskAway(home.display().to_string()));
-    };
-    let disk = there.parent()?;
-    let others = disks::servers_on(disk).unwrap_or_default();
-    let others = Vec::from_iter(others.iter().map(disks::DiskServer::name));
-    Some(Absence::DiskAway(match others[..] {
-        [] => disk.display().to_string(),
-        _ => format!("{}, where the disk of {} is now", disk.display(), listed(&others)),
-    }))
-}
-
 /// Writes the monitors' addresses into the files of the client and the servers.
 fn learn_monitors(dir: &NodeDir, monitors: &[String]) -> anyhow::Result<()> {
     // With an empty list, no member could find the cluster again. Also, until a monitor of this
@@ -125,26 +95,36 @@ fn learn_monitors(dir: &NodeDir, monitors: &[String]) -> anyhow::Result<()> {
     if monitors.is_empty() || !own_monitors(dir)?.iter().all(|(_, own)| monitors.contains(own)) {
         return Ok(());
     }
-    let mut files = vec![dir.client().join(ClientFile::NAME)];
-    files.extend(dir.servers()?.iter().map(|name| dir.of(name).join(ServerFile::NAME)));
+    let mut files = vec![(dir.client(), ClientFile::NAME)];
+    files.extend(dir.servers()?.iter().map(|name| (dir.of(name), ServerFile::NAME)));
     // One unreadable file must not keep the others from being updated.
     let mut learnt = Ok(());
-    for file in files.iter().filter(|file| file.exists()) {
-        match edit::learn_addresses(file, "monitors", monitors) {
-            Ok(true) => {
+    for (home, name) in files {
+        let monitors = monitors.to_vec();
+        let written = member_disk::visit(&home, move |home| {
+            let file = home.join(name);
+            if file.exists() && edit::learn_addresses(&file, "monitors", &monitors)? {
                 log::info!("{}: the monitors are at {}", file.display(), monitors.join(", "));
             }
-            Ok(false) => {}
-            Err(error) => learnt = Err(error),
+            Ok(())
+        });
+        // The heartbeats report a dead disk.
+        if written.as_ref().is_err_and(|error| !member_disk::has_failed(error)) {
+            learnt = written;
         }
     }
     learnt
 }
 
+/// Returns a member's configuration with its overrides, unless its disk hangs.
+fn in_force<F: ConfigFile + Send + 'static>(dir: &NodeDir, name: &str) -> anyhow::Result<F> {
+    member_disk::visit(&dir.of(name), |home| Ok(F::in_force(home, &[])?.0))
+}
+
 /// Returns the name and listen address of each of this node's monitors whose file is readable.
 pub(crate) fn own_monitors(dir: &NodeDir) -> anyhow::Result<Vec<(String, String)>> {
     let listens = |name: String| {
-        let (file, _) = MonitorFile::in_force(&dir.of(&name), &[]).ok()?;
+        let file = in_force::<MonitorFile>(dir, &name).ok()?;
         Some((name, file.listen))
     };
     Ok(dir.live_monitors()?.into_iter().filter_map(listens).collect())
@@ -155,17 +135,23 @@ fn sentence(error: anyhow::Error) -> String {
 }
 
 fn launch(dir: &NodeDir, unit: &Unit) -> anyhow::Result<Launch> {
-    match (unit.role == Role::Server).then(|| absence(dir, &unit.name)).flatten() {
+    let home = dir.of(&unit.name);
+    // A process that still runs must be adopted, whatever has happened to its disk.
+    match absence::of(dir, unit).filter(|_| dir.process(&unit.name).is_none()) {
         Some(Absence::DiskAway(disk)) => bail!(
-            "its disk is missing: mount it ({disk}), or name its new path with `okapifs server add --disk DIR`. If it has moved to another machine, remove {}",
-            dir.of(&unit.name).display()
+            "its disk is missing: mount it ({disk}), or name its new path with `okapifs server add --disk DIR`. If it has failed or moved to another machine, remove {}",
+            home.display()
         ),
-        Some(_) => bail!("its directory {} is missing", dir.of(&unit.name).display()),
+        Some(Absence::Lost) => bail!(
+            "its directory {} is missing; if you have removed it, restart the agent, which then forgets this server",
+            home.display()
+        ),
+        Some(Absence::Failing(why)) => bail!(why),
         None => {}
     }
     let arguments = match unit.role {
-        Role::Monitor => vec!["monitor".into(), "run".into(), dir.of(&unit.name).into()],
-        Role::Server => vec!["server".into(), "run".into(), dir.of(&unit.name).into()],
+        Role::Monitor => vec!["monitor".into(), "run".into(), home.into()],
+        Role::Server => vec!["server".into(), "run".into(), home.into()],
         Role::Mount => {
             let mounts = dir.mounts()?;
             let mount = mounts.iter().find(|mount| mount_unit(&mount.at) == *unit);
@@ -186,11 +172,11 @@ pub(crate) fn monitors(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
         named.push(ClientFile::in_force(&dir.client(), &[]).map(|(file, _)| file.monitors));
     }
     for name in dir.servers()? {
-        named.push(ServerFile::in_force(&dir.of(&name), &[]).map(|(file, _)| file.monitors));
+        named.push(in_force::<ServerFile>(dir, &name).map(|file| file.monitors));
     }
     for name in dir.live_monitors()? {
-        let file = MonitorFile::in_force(&dir.of(&name), &[]);
-        named.push(file.map(|(file, _)| [vec![file.listen], file.monitors].concat()));
+        let file = in_force::<MonitorFile>(dir, &name);
+        named.push(file.map(|file| [vec![file.listen], file.monitors].concat()));
     }
     let mut found = Vec::new();
     for monitors in named {
@@ -253,6 +239,8 @@ fn mount_arguments(dir: &NodeDir, mount: &MountEntry) -> anyhow::Result<Vec<std:
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::host::config::MountsFile;
     use crate::types::Width;
@@ -298,6 +286,30 @@ mod tests {
             ("server-3".to_owned(), away("server-3")),
             ("server-4".to_owned(), away("disk")),
         ];
-        assert_eq!(absent_servers(&dir).expect("read"), expected);
+        assert_eq!(dir.absent_members(&[]), expected);
+    }
+
+    /// Opening a named pipe blocks, as any call may on a hung disk.
+    #[test]
+    fn a_hung_disk_blocks_neither_the_agent_nor_the_other_servers() {
+        let temporary = tempfile::tempdir().expect("temporary directory");
+        let dir = NodeDir::new(&temporary.path().join("node")).expect("a path");
+        let begun = crate::node::create::begin(&dir, Width { data: 2, parity: 1 }, "127.0.0.1:7");
+        begun.expect("begun").found(&dir, None).expect("made");
+        let home = temporary.path().join("server-9");
+        fs::create_dir(&home).expect("made");
+        let pipe = home.join(ServerFile::NAME);
+        rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, 0o600.into()).expect("made");
+        std::os::unix::fs::symlink(home, dir.of("server-9")).expect("linked");
+        let unit = node_dir::unit("server-9").expect("a unit");
+
+        assert_eq!(monitors(&dir).expect("read"), ["127.0.0.1:7"]);
+        assert!(dir.units().expect("read").contains(&unit));
+        assert_eq!((dir.retired(&unit), absence::of(&dir, &unit)), (None, None));
+        dir.learn_monitors(&["127.0.0.1:7".to_owned()]).expect_err("one file does not answer");
+        assert_eq!(crate::node::new_server::sharers(&dir.of("server-1")).expect("a path")(), 1);
+        crate::node::new_server::refuse_taken(&dir, &[dir.client()]).expect("it is free");
+        crate::node::new_server::refuse_taken(&dir, &[temporary.path().into()]).expect_err("taken");
+        fs::write(pipe, "").expect("the abandoned thread reads it");
     }
 }

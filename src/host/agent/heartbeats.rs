@@ -48,8 +48,9 @@ pub(crate) trait Site: Send + Sync + 'static {
     /// Returns true if the node has no monitor and is willing to run one.
     fn is_standby(&self) -> bool;
 
-    /// Returns the servers whose directories are gone, or are on missing disks.
-    fn absent_servers(&self) -> Vec<(String, Absence)>;
+    /// Returns the servers whose directories are gone, or are on missing disks, and the servers and
+    /// monitors whose disks have failed.
+    fn absent_members(&self, supervised: &[UnitStatus]) -> Vec<(String, Absence)>;
 
     /// Saves the monitors' addresses (`host:port`) in the node's files.
     fn learn_monitors(&self, monitors: &[String]) -> Result<(), String>;
@@ -123,7 +124,7 @@ impl Heartbeats {
             return Request::AgentHeartbeat(AgentHeartbeat { is_standby });
         };
         let mut units = self.handle.status().await.unwrap_or_default();
-        let absent = [failing(&units), self.site.absent_servers()].concat();
+        let absent = [failing(&units), self.site.absent_members(&units)].concat();
         let heartbeat = NodeHeartbeat { is_standby, node: node.id, absent };
         if level < MACHINES_LEVEL {
             return Request::NodeHeartbeat(heartbeat);

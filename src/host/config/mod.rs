@@ -7,6 +7,7 @@
 //! | `overrides`, `values`, `edit` | environment and flags, values with units, in-place edits |
 //! | `mirrors` | the schedule of mirrors, and its validator |
 //! | [`node_dir`] | the directory of a node, and the members in it |
+//! | [`member_disk`] | reaches a member's directory without hanging on a dead disk |
 //! | [`address`] | the addresses at which a node's processes listen |
 //! | [`find`] | finds the cluster by a flag, a mounted path (`xattr`) or a process (`running`) |
 
@@ -15,6 +16,7 @@ mod agent_settings;
 pub(crate) mod edit;
 mod files;
 pub(crate) mod find;
+pub(crate) mod member_disk;
 mod mirrors;
 pub(crate) mod node_dir;
 pub(crate) mod overrides;

@@ -25,7 +25,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 
 use super::{
-    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountEntry, MountsFile, ServerFile,
+    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountEntry, MountsFile,
+    ServerFile, member_disk,
 };
 use crate::host::agent::processes::{self, Running};
 use crate::host::agent::stages::{Role, Unit};
@@ -104,6 +105,11 @@ impl NodeDir {
         self.root.join(name)
     }
 
+    /// Loads the configuration of a monitor or server, unless its disk hangs.
+    pub(crate) fn load<F: ConfigFile + Send + 'static>(&self, name: &str) -> anyhow::Result<F> {
+        member_disk::visit(&self.of(name), F::load)
+    }
+
     pub(crate) fn run_file(&self, name: &str) -> PathBuf {
         processes::run_file(&self.run(), name)
     }
@@ -120,7 +126,7 @@ impl NodeDir {
     /// Names of the monitors that were not removed from the cluster.
     pub(crate) fn live_monitors(&self) -> anyhow::Result<Vec<String>> {
         let mut names = self.monitors()?;
-        names.retain(|name| !MonitorFile::load(&self.of(name)).is_ok_and(|file| file.removed));
+        names.retain(|name| !self.load::<MonitorFile>(name).is_ok_and(|file| file.removed));
         Ok(names)
     }
 
@@ -146,7 +152,7 @@ impl NodeDir {
     /// Names of the servers that were not removed from the cluster.
     pub(crate) fn live_servers(&self) -> anyhow::Result<Vec<String>> {
         let mut names = self.servers()?;
-        names.retain(|name| !ServerFile::load(&self.of(name)).is_ok_and(|file| file.removed));
+        names.retain(|name| !self.load::<ServerFile>(name).is_ok_and(|file| file.removed));
         Ok(names)
     }
 
@@ -211,17 +217,21 @@ impl NodeDir {
 
     /// Lists the directories that are named after a role and contain its configuration file.
     /// Dangling links count too: their disk may be mounted after the agent starts, so the agent
-    /// must keep trying.
-    fn members(&self, role: Role, file: &str) -> anyhow::Result<Vec<String>> {
+    /// must keep trying. So do directories on a dead disk.
+    fn members(&self, role: Role, file: &'static str) -> anyhow::Result<Vec<String>> {
         let entries = fs::read_dir(&self.root)
             .with_context(|| format!("{} cannot be read", self.root.display()))?;
         let mut found = Vec::new();
         for entry in entries {
             let entry = entry?;
             let name = entry.file_name().into_string().ok().and_then(|name| unit(&name));
-            let name = name.filter(|unit| unit.role == role).map(|unit| unit.name);
-            let is_away = entry.file_type()?.is_symlink() && !entry.path().exists();
-            found.extend(name.filter(|_| is_away || entry.path().join(file).exists()));
+            let Some(unit) = name.filter(|unit| unit.role == role) else { continue };
+            let is_member = member_disk::visit(&entry.path(), move |home| {
+                Ok(home.is_symlink() && !home.exists() || home.join(file).try_exists()?)
+            });
+            if is_member.unwrap_or_else(|error| member_disk::is_to_blame(&error)) {
+                found.push(unit.name);
+            }
         }
         // server-10 after server-9.
         found.sort_by(|left, right| (left.len(), left).cmp(&(right.len(), right)));

@@ -23,13 +23,14 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use self::changes::{Changes, Keys, UNKNOWN};
+use super::absence;
 use super::mirrors::Troubles;
 use crate::env::system::files::{SECRET, write_atomic};
 use crate::env::task;
 use crate::host::agent::Alerts;
 use crate::host::config::node_dir::NodeDir;
 use crate::host::config::{
-    AgentFile, ClientFile, ConfigFile, MonitorFile, MountsFile, ServerFile, find,
+    AgentFile, ClientFile, ConfigFile, MonitorFile, MountsFile, ServerFile, find, member_disk,
 };
 use crate::tools::admin::Admin;
 use crate::tools::admin::report::Report;
@@ -154,6 +155,7 @@ impl Alerts for Notifications {
     fn troubles(&self) -> BTreeMap<String, String> {
         let node = &self.node;
         let mut found = vec![
+            absence::node_disk_failure(node).map(|why| ("disk".to_owned(), why)),
             invalid(&node.agent(), AgentFile::load_valid),
             invalid(&node.client(), ClientFile::load),
             invalid(node.root(), MountsFile::load),
@@ -172,12 +174,14 @@ impl Alerts for Notifications {
 }
 
 /// Returns the path of a configuration file and a sentence, if the file exists but is invalid.
-fn invalid<F: ConfigFile>(
+fn invalid<F: ConfigFile + 'static>(
     dir: &Path,
     load: fn(&Path) -> anyhow::Result<F>,
 ) -> Option<(String, String)> {
-    let path = Some(dir.join(F::NAME)).filter(|path| path.exists())?;
-    let error = load(dir).err()?;
+    let check =
+        move |dir: &Path| if dir.join(F::NAME).exists() { load(dir).map(drop) } else { Ok(()) };
+    let error = member_disk::visit(dir, check).err().filter(|it| !member_disk::is_to_blame(it))?;
+    let path = dir.join(F::NAME);
     Some((path.display().to_string(), format!("a setting needs correcting: {error:#}")))
 }
 

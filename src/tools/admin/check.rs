@@ -229,7 +229,7 @@ impl Check {
             self.problems += shards;
             self.unchecked += shards;
             print::line(format_args!(
-                "{} on {} could not be checked, because the server does not answer: start it, and check again. Parity covers them",
+                "{} on {} could not be checked, because the server does not answer: follow the advice of `okapifs status`, and check again. Parity covers them",
                 counted(*shards, "more shard"),
                 self.servers.name(*server)
             ));

@@ -91,7 +91,7 @@ impl Safety {
             let waits = match server.map(|server| server.duty) {
                 Some(ServerDuty::Maintenance) => "is in maintenance: nothing is rebuilt meanwhile",
                 _ => {
-                    "is away: start it, or its shards are rebuilt on other servers, if there are any"
+                    "is away: unless it returns, its shards are rebuilt on other servers, if there are any"
                 }
             };
             reasons.push(format!("{} {waits} ({stripes})", server_text(placement, id)));

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::cluster::success;
+use super::tools::need;
 use super::wait_for;
 
 /// A small filesystem of its own in the place of a directory; gone with this value.
@@ -21,6 +22,17 @@ impl SmallDisk {
         success(Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(dir));
         success(Command::new("cp").arg("-a").arg(before.join(".")).arg(dir));
         fs::remove_dir_all(before).expect("removed");
+        Self(dir.to_owned())
+    }
+
+    /// Mounts a new filesystem on a loop device, whose image is freed when it is unmounted.
+    pub(crate) fn formatted(dir: &Path, filesystem: &str) -> Self {
+        let (mkfs, image) = (format!("mkfs.{filesystem}"), dir.with_extension("image"));
+        need(&[&mkfs]);
+        fs::File::create(&image).and_then(|file| file.set_len(4 << 30)).expect("created");
+        success(Command::new(mkfs).arg("-q").arg(&image));
+        success(Command::new("mount").args(["-o", "loop"]).args([&image, dir]));
+        fs::remove_file(image).expect("removed");
         Self(dir.to_owned())
     }
 
@@ -73,6 +85,6 @@ impl Drop for ReadOnly {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        drop(Command::new("umount").arg("-l").arg(&self.0).status());
+        drop(Command::new("umount").arg("-l").arg(&self.0).output());
     }
 }

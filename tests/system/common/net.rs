@@ -98,6 +98,18 @@ impl Net {
         self.on(&self.space(host), &rule);
     }
 
+    /// A firewall on that host drops the packets that other hosts send to this port.
+    pub(crate) fn block_port(&self, host: usize, port: u16) {
+        let rule = format!("nft add rule inet cut heard iifname eth0 tcp dport {port} drop");
+        self.on(&self.space(host), &rule);
+    }
+
+    /// Limits the bandwidth towards a host for good.
+    pub(crate) fn throttle(&self, host: usize, mbit: u32) {
+        let limit = format!("tbf rate {mbit}mbit burst 32kb latency 50ms");
+        self.on(&self.bridge(), &format!("tc qdisc add dev p{host} root {limit}"));
+    }
+
     /// Two groups that do not hear each other.
     pub(crate) fn split(&self, left: &[usize], right: &[usize]) {
         for &one in left {

@@ -1,5 +1,5 @@
 //! A cluster of several machines, each of which is a directory with its own agent and its own
-//! loopback address.
+//! loopback address or network namespace.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,9 +10,10 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::cluster::{OKAPIFS, need_fuse, pids_of, print_logs, success, text};
+use super::cluster::{OKAPIFS, need_fuse, pids_in, pids_of, print_logs, success, text};
 use super::daemons::{abort_mounts_in, keepers_in, kill_all};
 use super::disks::SmallDisk;
+use super::net::Net;
 use super::runner::runs_in;
 use super::{wait_for, wait_until};
 
@@ -29,6 +30,8 @@ pub(crate) struct Machines {
     dir: TempDir,
     /// Their network, as no other test has it.
     network: String,
+    /// Takes the place of `network`.
+    namespaces: Option<Net>,
     /// For how long a monitor is missed before another takes its place, in seconds.
     replace_after_s: u32,
     agents: Vec<Option<Child>>,
@@ -48,8 +51,28 @@ impl Machines {
                 1 + process % 250,
                 (process / 250) % 8 * 32 + NETWORKS.fetch_add(1, Ordering::Relaxed)
             ),
+            namespaces: None,
             replace_after_s,
             agents: Vec::new(),
+        }
+    }
+
+    /// Prepares a network namespace for each of this many machines. No monitor is replaced
+    /// automatically.
+    pub(crate) fn in_namespaces(count: usize) -> Self {
+        let mut machines = Self::new(0);
+        machines.namespaces = Some(Net::new(count));
+        machines
+    }
+
+    pub(crate) fn net(&self) -> &Net {
+        self.namespaces.as_ref().expect("the machines are in namespaces")
+    }
+
+    fn okapifs(&self, number: usize) -> Command {
+        match &self.namespaces {
+            Some(net) => net.command(number, OKAPIFS),
+            None => Command::new(OKAPIFS),
         }
     }
 
@@ -68,8 +91,20 @@ impl Machines {
         self.disks.push(SmallDisk::under(dir, mib));
     }
 
+    /// Mounts a new disk with that filesystem, and returns its mountpoint.
+    pub(crate) fn format_disk(&mut self, name: &str, filesystem: &str) -> String {
+        need_fuse();
+        let dir = self.scratch().join(name);
+        fs::create_dir_all(&dir).expect("created");
+        self.disks.push(SmallDisk::formatted(&dir, filesystem));
+        dir.display().to_string()
+    }
+
     pub(crate) fn host(&self, number: usize) -> String {
-        format!("{}.{number}", self.network)
+        match &self.namespaces {
+            Some(net) => net.ip(number),
+            None => format!("{}.{number}", self.network),
+        }
     }
 
     /// `okapifs init` on machine 1. Gives the command that it says the next machine joins with.
@@ -78,7 +113,7 @@ impl Machines {
     }
 
     pub(crate) fn init_with(&mut self, more: &[&str]) -> Vec<String> {
-        let mut command = Command::new(OKAPIFS);
+        let mut command = self.okapifs(1);
         let said = success(
             command.arg("init").arg(self.home(1)).args(["--listen", &self.host(1)]).args(more),
         );
@@ -94,7 +129,7 @@ impl Machines {
     /// The join command with a new token.
     pub(crate) fn token(&self, more: &[&str]) -> Vec<String> {
         let root = self.home(1).display().to_string();
-        let mut command = Command::new(OKAPIFS);
+        let mut command = self.okapifs(1);
         command.args(["token", "new", "--role", "node", "--cluster", &root]).args(more);
         vec!["join".to_owned(), self.host(1), success(&mut command).trim().to_owned()]
     }
@@ -107,7 +142,7 @@ impl Machines {
     /// The same for a machine that may have been a member before.
     pub(crate) fn join_as(&mut self, number: usize, command: &[String], more: &[&str]) -> String {
         let (home, host) = (self.home(number), self.host(number));
-        let mut join = Command::new(OKAPIFS);
+        let mut join = self.okapifs(number);
         join.args(command).arg("--dir").arg(&home).args(["--listen", &host]);
         let said = success(join.args(["--name", &format!("host{number}")]).args(more));
         let next = format!("next: okapifs agent {}", home.display());
@@ -121,7 +156,7 @@ impl Machines {
         let home = self.home(number);
         fs::create_dir_all(home.join("logs")).expect("made");
         let log = File::options().create(true).append(true).open(home.join("logs/agent.log"));
-        let mut command = Command::new(OKAPIFS);
+        let mut command = self.okapifs(number);
         command.arg("agent").arg(&home).stderr(log.expect("opened"));
         command.env("OKAPIFS_MONITOR_REPLACE_AFTER_S", self.replace_after_s.to_string());
         let agent = command.spawn().expect("the program can be run");
@@ -154,7 +189,7 @@ impl Machines {
             home.join("client").display(),
             home.join("run").display()
         );
-        let mut command = Command::new(OKAPIFS);
+        let mut command = self.okapifs(number);
         command
             .args(["mount", &format!("{}:/", self.host(number))])
             .arg(&mountpoint)
@@ -184,7 +219,7 @@ impl Machines {
 
     /// `okapifs status --json` on a machine.
     pub(crate) fn status(&self, number: usize) -> Option<Value> {
-        let mut command = Command::new(OKAPIFS);
+        let mut command = self.okapifs(number);
         command.args(["status", "--json", "--cluster"]).arg(self.home(number));
         serde_json::from_slice(&command.output().expect("the program can be run").stdout).ok()
     }
@@ -192,7 +227,7 @@ impl Machines {
     /// Runs a command on a machine, without a terminal. Returns its success and its output.
     pub(crate) fn run(&self, number: usize, words: &[&str]) -> (bool, String) {
         let output =
-            Command::new(OKAPIFS).args(words).arg("--cluster").arg(self.home(number)).output();
+            self.okapifs(number).args(words).arg("--cluster").arg(self.home(number)).output();
         let output = output.expect("the program can be run");
         (output.status.success(), text(&output))
     }
@@ -243,5 +278,7 @@ impl Drop for Machines {
             }
             self.kill(number);
         }
+        // A node on a dead disk has no run files that name its processes.
+        kill_all(|| pids_in(self.scratch()));
     }
 }
