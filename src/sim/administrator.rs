@@ -1,4 +1,4 @@
-//! The administrator who changes classes and removes members during the faults. Each command is
+//! The administrator who changes volumes and removes members during the faults. Each command is
 //! repeated until it succeeds.
 
 use anyhow::ensure;
@@ -11,7 +11,9 @@ use crate::monitor::namespace::records::MonitorState;
 use crate::tools::admin::duties;
 use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::machines::{self, Intent};
-use crate::types::{ServerChanges, ServerDuty, StorageClass, VolumeChanges};
+use crate::types::{
+    ServerChanges, ServerDuty, ServerState, StorageClass, VolumeChanges, VolumeEntry,
+};
 use crate::wire::admin::Request;
 
 /// Gives a class to these servers, and then to all volumes.
@@ -22,17 +24,50 @@ pub(super) async fn set_class(cluster: &Cluster, servers: &[String], class: Stor
             let changes = ServerChanges { class, ..ServerChanges::default() };
             admin.have_done(&Request::SetServer { name: name.clone(), changes }).await?;
         }
-        // A volume that a program creates meanwhile may inherit the old class.
-        while let Some(volume) =
-            cluster.newest(query::volume_entries)?.iter().find(|one| Some(one.class) != class)
-        {
-            let changes = VolumeChanges { class, ..VolumeChanges::default() };
+        Ok(())
+    })
+    .await;
+    let changes = VolumeChanges { class, ..VolumeChanges::default() };
+    change_volumes(cluster, changes, |volume| Some(volume.class) != class).await;
+}
+
+pub(super) async fn set_parity(cluster: &Cluster, parity: u8) {
+    let changes = VolumeChanges { parity: Some(parity), ..VolumeChanges::default() };
+    change_volumes(cluster, changes, |volume| volume.width.parity != parity).await;
+}
+
+async fn change_volumes(
+    cluster: &Cluster,
+    changes: VolumeChanges,
+    differs: impl Fn(&VolumeEntry) -> bool,
+) {
+    eventually(Checker::Liveness, async || {
+        // A volume that a program creates meanwhile may inherit the old setting.
+        while let Some(volume) = cluster.newest(query::volume_entries)?.into_iter().find(&differs) {
             let directory = volume.id.directory();
-            admin.have_done(&Request::SetVolume { directory, changes }).await?;
+            cluster.admin.have_done(&Request::SetVolume { directory, changes }).await?;
         }
         Ok(())
     })
     .await;
+}
+
+/// Lets the servers delete again that may have found their identity files unreadable
+/// (docs/reference/storage.md, "When a server stops deleting data").
+pub(super) async fn allow_deleting(cluster: &Cluster) {
+    for host in cluster.of_role("server").filter(|host| host.state.lock().has_started_with_errors) {
+        let name = &host.machine.name;
+        eventually(Checker::Liveness, async || {
+            let status = cluster.admin.status().await?;
+            for server in status.servers.iter().filter(|server| server.name == *name) {
+                let is_listed = !cluster.admin.losses(&[]).await?.unsure.contains(name);
+                ensure!(is_listed && server.state == ServerState::Up, "{:?}", status.reasons);
+                cluster.admin.have_done(&Request::AllowDeleting { name: name.clone() }).await?;
+            }
+            Ok(())
+        })
+        .await;
+    }
 }
 
 /// Drains a server, removes it once it is empty, and switches its machine off.

@@ -87,13 +87,14 @@ pub(super) async fn watch_status(cluster: &Cluster) -> ! {
     loop {
         sleep(2 * POLL_INTERVAL).await;
         check_counts(cluster);
-        let before = cluster.stripes();
+        let (before, parity) = (cluster.stripes(), least_parity(cluster));
         let Ok(status) = cluster.admin.status().await else { continue };
+        let parity = parity.min(least_parity(cluster));
         let is_down = |place: &ShardPlace| {
             status.servers.iter().any(|one| one.id == place.server && one.state != ServerState::Up)
         };
         let is_at_risk = |stripe: &StripeRecord| {
-            stripe.width.parity < cluster.shape.parity || stripe.shards.iter().any(is_down)
+            stripe.width.parity < parity || stripe.shards.iter().any(is_down)
         };
         let after = cluster.stripes();
         overdue.check(&status, &after);
@@ -105,6 +106,12 @@ pub(super) async fn watch_status(cluster: &Cluster) -> ! {
             ));
         }
     }
+}
+
+/// In a plan, the volumes differ in their parity only while an administrator changes it.
+fn least_parity(cluster: &Cluster) -> u8 {
+    let volumes = cluster.newest(query::volume_entries).expect("it is in memory");
+    volumes.iter().map(|volume| volume.width.parity).min().expect("the root is a volume")
 }
 
 /// Checks that the cluster is healthy, that its shards are durable, and that its monitors agree.

@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
+use super::choices::pick;
 use super::cluster::{Cluster, Host};
 use super::observer::Tree;
-use super::plan::pick;
 use crate::client::fs::{Caller, NewInode, OpenMode, Place};
 use crate::client::{Config, Fs, MemoryBudget, View};
 use crate::env::random::Random;

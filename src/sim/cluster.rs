@@ -27,8 +27,9 @@ use super::store::SimStore;
 use crate::client::journal::Journal;
 use crate::client::{self, Fs, janitor};
 use crate::env::random::Random;
+use crate::env::sim::marks::LEADS;
 use crate::env::sim::process::{Machine, Process};
-use crate::env::sim::world;
+use crate::env::sim::{DiskErrors, world};
 use crate::env::sometimes;
 use crate::host::agent::daemon::Daemon;
 use crate::host::config::node_dir::{NodeDir, make_dir};
@@ -55,6 +56,10 @@ pub(super) struct Shape {
     pub(super) servers: u16,
     /// Further servers, which are switched off until [`Host::end_outage`].
     pub(super) spare_servers: u16,
+    /// How many more main servers each of the first failure domains has. Like a fast server, each
+    /// has its own simulated machine, so that it can fail alone.
+    #[serde(default)]
+    pub(super) extra_servers: [u16; 3],
     pub(super) fast: FastServers,
     /// If false, no janitor runs until [`Cluster::start_janitors`].
     pub(super) has_janitor: bool,
@@ -92,6 +97,7 @@ pub(super) struct HostState {
     outages: u32,
     /// A disk has returned an error, so its process may exit.
     pub(super) has_disk_failed: bool,
+    pub(super) has_started_with_errors: bool,
     pub(super) has_rotted: bool,
     pub(super) has_been_full: bool,
     has_been_down: bool,
@@ -139,6 +145,7 @@ impl Shape {
         monitors: 1,
         servers: 3,
         spare_servers: 0,
+        extra_servers: [0; 3],
         fast: FastServers::roomy(0),
         has_janitor: true,
         mounts: 2,
@@ -151,11 +158,39 @@ impl Shape {
 
     /// The names of all machines.
     pub(super) fn machines(self) -> Vec<String> {
-        let servers = self.servers + self.spare_servers + self.fast.count;
+        let servers = self.main_count() + self.fast.count;
         let roles = [("monitor", self.monitors), ("server", servers), ("mount", self.mounts)];
         let named =
             |(role, count): (&'static str, u16)| (1..=count).map(move |n| format!("{role}-{n}"));
         roles.into_iter().flat_map(named).collect()
+    }
+
+    /// The names of the machines with this role.
+    pub(super) fn all(self, role: &str) -> Vec<String> {
+        self.machines().into_iter().filter(|name| name.starts_with(role)).collect()
+    }
+
+    pub(super) fn main_count(self) -> u16 {
+        self.servers + self.spare_servers + self.extra_servers.iter().sum::<u16>()
+    }
+
+    /// The servers of each failure domain.
+    pub(super) fn domains(self) -> Vec<Vec<String>> {
+        let (mut main, mut fast) =
+            (self.main_servers().into_iter(), self.fast_servers().into_iter());
+        let first = main.by_ref().take((self.servers + self.spare_servers).into());
+        let mut domains = Vec::from_iter(first.map(|name| vec![name]));
+        for (domain, extra) in domains.iter_mut().zip(self.extra_servers) {
+            domain.extend(main.by_ref().take(extra.into()));
+        }
+        domains.iter_mut().for_each(|domain| domain.extend(fast.next()));
+        domains.extend(main.chain(fast).map(|name| vec![name]));
+        domains
+    }
+
+    /// Returns true if every stripe gets its parity while one failure domain is full.
+    pub(super) fn can_spare_space(self) -> bool {
+        self.servers > u16::from(self.parity) + 1
     }
 
     /// The name of the mount on which programs only read, if there is one.
@@ -185,11 +220,17 @@ impl Shape {
         let address = |number| servers[number as usize - 1].address();
         create::add_servers(
             dir,
-            (self.servers + self.spare_servers + self.fast.count).into(),
+            (self.main_count() + self.fast.count).into(),
             str::to_owned,
             address,
         )?;
         self.configure_fast_servers(dir)?;
+        for (servers, number) in self.domains().iter().zip(1..).filter(|(all, _)| all.len() > 1) {
+            for home in servers.iter().map(|name| dir.of(name)) {
+                let domain = format!("host-{number}");
+                ServerFile { domain, ..ServerFile::load(&home)? }.save(&home)?;
+            }
+        }
         begun.found(dir, None)?;
         make_dir(&dir.run(), 0o755)
     }
@@ -260,6 +301,11 @@ impl Cluster {
         self.hosts.iter().filter(move |host| host.machine.name.starts_with(role))
     }
 
+    /// The machine of the monitor that began to lead most recently.
+    pub(super) fn leader(&self) -> &Arc<Host> {
+        self.host(&world::get().marks.last(LEADS).expect("the cluster has started"))
+    }
+
     /// The mounts that are up.
     pub(super) fn mounts(&self) -> Vec<Mount> {
         self.hosts.iter().filter_map(|host| host.state.lock().mount.clone()).collect()
@@ -296,14 +342,17 @@ impl Cluster {
         found.expect("it is in memory").0.into_iter().map(|(stripe, _)| stripe).collect()
     }
 
-    /// Returns true if a main server has been full, and too few others have stayed up for the
-    /// parity.
+    /// Returns true if a main server has been full, and too few failure domains for the parity have
+    /// another that has stayed up.
     pub(super) fn may_have_lacked_space(&self) -> bool {
-        let states = Vec::from_iter(
-            self.shape.main_servers().iter().map(|name| self.host(name).state.lock()),
-        );
-        let usable = states.iter().filter(|state| !state.has_been_full && !state.has_been_down);
-        states.iter().any(|state| state.has_been_full) && usable.count() <= self.shape.parity.into()
+        let main = self.shape.main_servers();
+        let is_usable = |name: &String| {
+            let state = self.host(name).state.lock();
+            main.contains(name) && !state.has_been_full && !state.has_been_down
+        };
+        let usable = self.shape.domains().iter().filter(|all| all.iter().any(is_usable)).count();
+        main.iter().any(|name| self.host(name).state.lock().has_been_full)
+            && usable <= self.shape.parity.into()
     }
 
     /// Returns true until the monitors close the session.
@@ -378,6 +427,11 @@ impl Host {
 
     pub(super) fn is_running(&self) -> bool {
         self.state.lock().outages == 0
+    }
+
+    /// Returns true if one of the machine's disks returns errors of such a kind.
+    pub(super) fn has_errors(&self, is_meant: impl Fn(DiskErrors) -> bool) -> bool {
+        self.machine.hardware.lock().disks.values().any(|disk| disk.errors().is_some_and(&is_meant))
     }
 
     pub(super) async fn restart(self: &Arc<Self>) {
@@ -461,8 +515,10 @@ impl Host {
     }
 
     async fn run_server(self: Arc<Self>) -> anyhow::Result<()> {
+        self.state.lock().has_started_with_errors |= self.has_errors(|_| true);
         let home = self.dir.of(&self.machine.name);
-        let config = run_server::config(&home, &ServerFile::load(&home)?)?;
+        let mut config = run_server::config(&home, &ServerFile::load(&home)?)?;
+        config.drive.serial = Some(self.machine.name.to_uppercase());
         let (_never, shutdown) = watch::channel(false);
         Ok(server::run(server::Config { sharers: Arc::new(|| 1), ..config }, |_, _| {}, shutdown)
             .await?)
@@ -513,7 +569,7 @@ impl Host {
                     (self.client_config("/mnt")?, setup.view_and_memory());
                 Fs::restart(config, &view, memory, journal, run_lock)?
             }
-            None => self.connect().await?,
+            None => self.connect("/mnt").await?,
         };
         serving.serve(&fs);
         serving.daemon.send_replace(Some(daemon));
@@ -527,7 +583,7 @@ impl Host {
         loop {
             serving.asked.notified().await;
             if fs.can_hand_over() {
-                let other = self.connect().await?;
+                let other = self.connect("/mnt").await?;
                 if serving.hand_over(&fs, &other).await {
                     fs = other;
                 }
@@ -535,10 +591,10 @@ impl Host {
         }
     }
 
-    async fn connect(&self) -> anyhow::Result<Arc<Fs>> {
+    pub(super) async fn connect(&self, mountpoint: &str) -> anyhow::Result<Arc<Fs>> {
         let (view, memory) = self.setup().view_and_memory();
         loop {
-            match Fs::connect_with(self.client_config("/mnt")?, &view, memory).await {
+            match Fs::connect_with(self.client_config(mountpoint)?, &view, memory).await {
                 Ok(fs) => return Ok(fs),
                 Err(error) => log::info!("waiting for the monitors: {error}"),
             }

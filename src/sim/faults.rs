@@ -1,5 +1,6 @@
 //! The faults that the simulator can inject into a cluster, and how each is healed.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +17,20 @@ use super::kernel::Eviction;
 use crate::env::disk::{Access, Disk};
 use crate::env::random::Random;
 use crate::env::sim::disk::SimDisk;
+use crate::env::sim::net::Flaw;
 use crate::env::sim::process::Process;
 use crate::env::sim::run::HOME;
-use crate::env::sim::world;
+use crate::env::sim::{DiskErrors, world};
 use crate::server::store::HEADS;
 use crate::tools::admin::duties;
 use crate::types::{ClientPolicy, ServerDuty, StorageClass};
 use crate::wire::trust;
 
+/// In a plan, these stand for the latest leader, for another monitor, and for the machine that has
+/// reached the mark.
+pub(super) const LEADER: &str = "leader";
+pub(super) const FOLLOWER: &str = "follower";
+pub(super) const MARKED: &str = "marked";
 /// The longest delay that a slow disk adds to a job.
 const SLOW_DISK_MS: u64 = 400;
 const SLOW_SCAN_STEP: Duration = Duration::from_millis(700);
@@ -66,7 +73,17 @@ pub(super) enum Kind {
     Reset,
     /// Connections keep breaking while messages are sent, so requests and replies get lost.
     Flaky,
+    /// The links from the peers to the machines have a flaw. Large packets are lost both ways.
+    Link(Flaw),
     SlowDisk,
+    /// Each flush takes this many milliseconds.
+    SlowFlush(u64),
+    /// No job that may need the disk starts or ends.
+    HungDisk,
+    /// Calls fail with EIO, but no stored byte is damaged. The page cache may have been emptied.
+    Eio(DiskErrors),
+    /// The disk has free space, but no free inodes.
+    NoInodes,
     /// A monitor cannot write its Raft log.
     StalledLog,
     /// A monitor's next flush waits until its followers have the entries, and then meets a fault.
@@ -90,6 +107,8 @@ pub(super) enum Kind {
     Drain,
     /// An administrator confines all volumes to these servers with a class, until the fault ends.
     Class,
+    /// An administrator gives all volumes this parity, until the fault ends.
+    Parity(u8),
     /// An administrator drains and removes a server when the fault ends.
     Remove,
     /// A server dies for good, and is then removed like with `Remove`.
@@ -139,6 +158,20 @@ impl Fault {
         Self { peers: owned(peers), ..self }
     }
 
+    /// Replaces [`LEADER`], [`FOLLOWER`] and [`MARKED`] with the names of machines.
+    pub(super) fn resolved(&self, cluster: &Cluster, marked: &str) -> Self {
+        let leader = &cluster.leader().machine.name;
+        let follower = || cluster.shape.all("monitor").into_iter().rfind(|it| it != leader);
+        let resolve = |name: &String| match name.as_str() {
+            LEADER => leader.clone(),
+            FOLLOWER => follower().expect("the plan has several monitors"),
+            MARKED => marked.to_owned(),
+            _ => name.clone(),
+        };
+        let all = |names: &[String]| Vec::from_iter(BTreeSet::from_iter(names.iter().map(resolve)));
+        Self { kind: self.kind, machines: all(&self.machines), peers: all(&self.peers) }
+    }
+
     /// Injects the fault, runs `script`, and heals the fault.
     pub(super) async fn during<T>(&self, cluster: &Cluster, script: impl Future<Output = T>) -> T {
         log::warn!("FAULT {self}");
@@ -154,7 +187,10 @@ impl Fault {
             sleep(REPLICATION).await;
             hosts.iter().for_each(|host| host.machine.hardware.lock().log_stalls -= 1);
         }
-        links.iter().for_each(|&(from, to)| network.lock().cut(from, to));
+        links.iter().for_each(|&(from, to)| match self.kind {
+            Kind::Link(flaw) => network.lock().impair(from, to, flaw),
+            _ => network.lock().cut(from, to),
+        });
         let struck = Vec::from_iter(hosts.iter().map(|host| strike(host, self.kind)));
         if self.kind == Kind::SlowScan {
             join_all(hosts.iter().map(|host| host.restart())).await;
@@ -165,8 +201,12 @@ impl Fault {
             let class = "ssd".parse().expect("it is a word");
             administrator::set_class(cluster, &self.machines, class).await;
         }
+        if let Kind::Parity(parity) = self.kind {
+            administrator::set_parity(cluster, parity).await;
+        }
         let done = script.await;
         match self.kind {
+            Kind::Parity(_) => administrator::set_parity(cluster, cluster.shape.parity).await,
             Kind::Class => administrator::set_class(cluster, &[], StorageClass::NONE).await,
             Kind::RemoveMonitor => administrator::remove_monitor(cluster, &self.machines[0]).await,
             Kind::Remove | Kind::Lose => {
@@ -181,7 +221,10 @@ impl Fault {
             tokio::time::advance(DAYS_AWAY).await;
             sleep(Duration::from_secs(40)).await;
         }
-        links.iter().for_each(|&(from, to)| network.lock().mend(from, to));
+        links.iter().for_each(|&(from, to)| match self.kind {
+            Kind::Link(flaw) => network.lock().repair(from, to, flaw),
+            _ => network.lock().mend(from, to),
+        });
         join_all(hosts.iter().zip(struck).map(|(host, struck)| heal(host, self.kind, struck)))
             .await;
         log::warn!("HEALED {self}");
@@ -214,7 +257,7 @@ impl Fault {
         }
     }
 
-    /// Returns the directions between machines that the fault cuts.
+    /// Returns the directions between machines that the fault cuts or impairs.
     fn links(&self, cluster: &Cluster) -> Vec<(IpAddr, IpAddr)> {
         let ips = |names: &[String]| {
             Vec::from_iter(names.iter().map(|name| cluster.host(name).machine.ip))
@@ -231,7 +274,8 @@ impl Fault {
         let incoming = outgoing.clone().map(|(from, to)| (to, from));
         match self.kind {
             Kind::CutOutgoing => outgoing.collect(),
-            Kind::CutIncoming | Kind::AwayForDays => incoming.collect(),
+            Kind::Link(Flaw::LostLargePackets) => outgoing.chain(incoming).collect(),
+            Kind::CutIncoming | Kind::AwayForDays | Kind::Link(_) => incoming.collect(),
             kind if kind == Kind::Cut || is_dark => outgoing.chain(incoming).collect(),
             _ => Vec::new(),
         }
@@ -310,6 +354,21 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
         }
         Kind::Flaky => network.lock().flaky.push(host.machine.ip),
         Kind::SlowDisk => hardware.lock().disk_delay_ms += SLOW_DISK_MS,
+        Kind::SlowFlush(ms) => hardware.lock().flush_time += Duration::from_millis(ms),
+        Kind::HungDisk => hardware.lock().disk_hangs += 1,
+        Kind::Eio(errors) => {
+            host.state.lock().has_disk_failed = true;
+            for disk in hardware.lock().disks.values() {
+                disk.set_errors(Some(errors));
+                if world::get().disks.below(2) == 0 {
+                    disk.drop_caches();
+                }
+            }
+        }
+        Kind::NoInodes => {
+            host.state.lock().has_been_full = true;
+            hardware.lock().disks.values().for_each(|disk| disk.limit_inodes(Some(0)));
+        }
         Kind::StalledLog => hardware.lock().log_stalls += 1,
         Kind::BeforeFlush(fault) => return strike(host, fault.kind()),
         Kind::SlowScan => hardware.lock().scan_delay += SLOW_SCAN_STEP,
@@ -338,9 +397,11 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
         | Kind::CutOutgoing
         | Kind::CutIncoming
         | Kind::AwayForDays
+        | Kind::Link(_)
         | Kind::Drain
         | Kind::Class
         | Kind::RemoveMonitor
+        | Kind::Parity(_)
         | Kind::Remove => {}
     }
     processes
@@ -362,6 +423,10 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
             flaky.remove(flaky.iter().position(|ip| *ip == host.machine.ip).expect("it was added"));
         }
         Kind::SlowDisk => hardware.lock().disk_delay_ms -= SLOW_DISK_MS,
+        Kind::SlowFlush(ms) => hardware.lock().flush_time -= Duration::from_millis(ms),
+        Kind::HungDisk => hardware.lock().disk_hangs -= 1,
+        Kind::Eio(_) => hardware.lock().disks.values().for_each(|disk| disk.set_errors(None)),
+        Kind::NoInodes => hardware.lock().disks.values().for_each(|disk| disk.limit_inodes(None)),
         Kind::StalledLog => hardware.lock().log_stalls -= 1,
         Kind::BeforeFlush(fault) => Box::pin(heal(host, fault.kind(), struck)).await,
         Kind::SlowScan => hardware.lock().scan_delay -= SLOW_SCAN_STEP,
@@ -374,6 +439,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
         | Kind::CutOutgoing
         | Kind::CutIncoming
         | Kind::AwayForDays
+        | Kind::Link(_)
         | Kind::Reset
         | Kind::Rot
         | Kind::Handover
@@ -382,6 +448,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
         | Kind::RemoveMonitor
         | Kind::Remove
         | Kind::Lose
+        | Kind::Parity(_)
         | Kind::Drain => {}
     }
 }

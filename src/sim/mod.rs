@@ -7,7 +7,7 @@
 //! [`faults`] while the [`programs`] record a [`history`] of their calls. It then heals everything,
 //! compares the histories with the [`models`], and [`checks`] the cluster at rest. The same plan
 //! always gives the same run. [`search`] runs many plans and shrinks those that fail, and the
-//! [`scenarios`] script single stories.
+//! [`scenarios`] script single stories. A [`lasting`] fault is also checked before it is healed.
 //!
 //! The machines are in [`crate::env::sim`]. Only fjall ([`store`]), the agent and the [`kernel`]
 //! are replaced. `CONTRIBUTING.md` explains how to run seeds and read a failure, and
@@ -18,6 +18,7 @@
 mod administrator;
 mod checker;
 mod checks;
+mod choices;
 mod claims;
 mod cluster;
 mod coverage;
@@ -27,6 +28,7 @@ mod faults;
 mod handover;
 mod history;
 mod kernel;
+mod lasting;
 mod models;
 mod mount_setup;
 mod observer;

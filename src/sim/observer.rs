@@ -13,8 +13,6 @@ use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
 use super::cluster::{Cluster, Mount};
-use crate::env::sim::marks::LEADS;
-use crate::env::sim::world;
 use crate::monitor::namespace::query;
 use crate::monitor::store::Read;
 use crate::tools::activity;
@@ -80,7 +78,7 @@ impl Watcher {
 
     pub(super) async fn poll(&mut self, cluster: &Cluster, mount: &Mount) {
         // A learner can be ahead of a single voter, which answers from its own state.
-        let leader = cluster.host(&world::get().marks.last(LEADS).unwrap());
+        let leader = cluster.leader();
         let before = query::op_seq(&*leader.state.lock().store).unwrap();
         let (top, cursor) = (self.top, self.cursor);
         let polled = mount.call(move |fs| async move {

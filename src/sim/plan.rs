@@ -4,27 +4,28 @@
 //! often (swarm testing; Groce et al., 2012). It also picks one kind of day: a storm of
 //! overlapping faults, mounts that stay away, single faults that must not delay any call for long,
 //! clients that become read-only, a reader that falls silent, or an upgrade. Every third seed has
-//! fast servers, unless it begins at an older level.
+//! fast servers, unless it begins at an older level. A quarter of the seeds have one
+//! [lasting](super::lasting) fault instead of all others.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::choices::{about_half, disk_errors, pick};
 use super::cluster::{FastServers, Shape};
-use super::faults::{Fault, FlushFault, Kind};
+use super::faults::{Fault, FlushFault, Kind, LEADER, MARKED};
+use super::lasting::Lasting;
 use super::mount_setup::MountSetup;
 use super::programs::Spec;
 use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
 use crate::env::sim::marks::{
-    MARKS, MOVES_DOWN, PLACED, RECOVERS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
+    MARKS, MOVES_DOWN, PLACED, REBUILT, RECOVERS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
 };
+use crate::env::sim::net::Flaw;
+use crate::env::sim::{DiskErrors, SeededRandom};
 
 /// Faults begin within this time after the cluster is ready.
 pub(super) const FAULTS_MS: u64 = 20_000;
-/// In a fault, these stand for the latest leader and for the machine that has reached the mark.
-pub(super) const LEADER: &str = "leader";
-pub(super) const MARKED: &str = "marked";
 /// Durations of faults, around the timeouts for servers (3 s), leases (12 s) and sessions (15 s).
 const DURATIONS_MS: [u64; 8] = [100, 1000, 3000, 6000, 12_000, 15_000, 20_000, 40_000];
 /// Long enough for a process to restart, and too short for a session to end.
@@ -49,6 +50,7 @@ pub(super) struct Plan {
     pub(super) mounts: Vec<MountSetup>,
     pub(super) programs: Vec<Spec>,
     pub(super) faults: Vec<Timed>,
+    pub(super) lasting: Option<Lasting>,
     /// The machine that follows the change feed, while an administrator runs `who` and `top`.
     pub(super) observer: Option<String>,
     /// Whether the mounts' machines also compete for an exclusive claim.
@@ -92,6 +94,14 @@ impl Plan {
             };
             shape.has_janitor = random.below(3) > 0;
         }
+        if random.below(4) == 0 {
+            for extra in shape.extra_servers.iter_mut().take(servers.into()) {
+                *extra = pick(random, &[0, 1, 1, 2]);
+            }
+        }
+        if random.below(4) == 0 {
+            return Self::with_lasting_fault(seed, random, shape);
+        }
         let weather = Weather { random, shape };
         let (mut faults, bound_ms) = match day {
             0 if monitors > 1 && servers > 2 => {
@@ -132,17 +142,18 @@ impl Plan {
         let mounts = (0..mounts).map(|at| MountSetup::new(random, at == 0)).collect();
         if (4..7).contains(&day) {
             faults.extend(weather.reorganization(&faults));
+            faults.extend((0..random.below(4)).flat_map(|_| weather.partial_failure()));
         }
         if may_stall && monitors > 1 && random.below(3) == 0 {
             faults.extend(weather.unflushed_entries((4..7).contains(&day)));
         }
+        faults.iter_mut().for_each(|timed| weather.spread(&mut timed.fault));
         let mut full_at_the_end = Vec::new();
         if shape.fast.count > 0 {
-            faults.iter_mut().for_each(|timed| weather.spread(&mut timed.fault));
             if may_stall {
                 faults.extend(weather.descents());
             }
-            let all = weather.all("server");
+            let all = shape.all("server");
             full_at_the_end = pick(random, &[Vec::new(), about_half(random, &all), all]);
         }
         if may_stall && random.below(6) == 0 {
@@ -159,9 +170,30 @@ impl Plan {
             mounts,
             programs,
             faults,
+            lasting: None,
             observer,
             has_claim: may_stall && held_level.is_none() && random.below(3) == 0,
             full_at_the_end,
+        }
+    }
+
+    /// The run is several times as long as others, so it has fewer and slower programs.
+    fn with_lasting_fault(seed: u64, random: &SeededRandom, shape: Shape) -> Self {
+        let shape =
+            Shape { mounts: 2, has_janitor: true, has_reader: false, held_level: None, ..shape };
+        let slow = |spec: Spec| Spec { pause_ms: 4 * spec.pause_ms, ..spec };
+        Self {
+            seed,
+            shape,
+            has_small_sizes: random.below(2) == 0,
+            bound_ms: None,
+            mounts: (0..shape.mounts).map(|at| MountSetup::new(random, at == 0)).collect(),
+            programs: (0..=random.below(2)).map(|_| slow(Spec::new(random))).collect(),
+            faults: Vec::new(),
+            lasting: Some(Lasting::new(random, shape)),
+            observer: None,
+            has_claim: false,
+            full_at_the_end: Vec::new(),
         }
     }
 }
@@ -205,8 +237,55 @@ impl Weather<'_> {
         faults
     }
 
-    /// The volumes get a class that may have too few servers for their parity, and a server that
-    /// the cluster can spare is removed. `others` are the faults so far.
+    /// A disk or a link fails in part for a while, possibly during a scan or a rebuild.
+    fn partial_failure(&self) -> Vec<Timed> {
+        use Kind::*;
+        let random = self.random;
+        let eio = Eio(disk_errors(random));
+        let disk = pick(random, &[eio, eio, SlowFlush(pick(random, &[300, 1000])), HungDisk]);
+        let link = Link(pick(random, &[Flaw::BlockedPort, Flaw::LostLargePackets]));
+        let (monitor, server) = (self.one("monitor"), self.one("server"));
+        let start_ms = random.below(FAULTS_MS);
+        let timed = |kind, machines: &[String], after_ms: u64, lasts_ms| {
+            let fault = Fault { kind, machines: machines.to_vec(), peers: Vec::new() };
+            Timed { at_ms: start_ms + after_ms, mark: None, lasts_ms, fault }
+        };
+        let lasts_ms = pick(random, &DURATIONS_MS[..7]);
+        match random.below(6) {
+            0 => vec![self.any_fault(link)],
+            1 => vec![self.on_a_server(disk)],
+            2 => {
+                let kind = pick(random, &[disk, disk, NoInodes, Link(Flaw::Bandwidth(1000))]);
+                vec![timed(kind, &[monitor], 0, lasts_ms)]
+            }
+            3 => {
+                let second = timed(
+                    pick(random, &[disk, disk, link]),
+                    &[self.one("server")],
+                    10_000,
+                    lasts_ms,
+                );
+                vec![
+                    timed(Kill, &[server], 0, 20_000),
+                    Timed { mark: Some(REBUILT.to_owned()), ..second },
+                ]
+            }
+            // If only one server lost data in its scan, the rebuild would hide that. The second
+            // restart finds out what is left on the disks.
+            _ => {
+                let servers = &pick(random, &[vec![server], self.shape.all("server")]);
+                let kind = pick(random, &[disk, Eio(DiskErrors::Reads)]);
+                let lasts_ms = pick(random, &[110, 1000, 6000]);
+                let mut faults =
+                    vec![timed(Kill, servers, 0, 100), timed(kind, servers, 0, lasts_ms)];
+                faults.extend((random.below(2) == 0).then(|| timed(Kill, servers, 10_000, 100)));
+                faults
+            }
+        }
+    }
+
+    /// The volumes get another parity, or a class that may have too few servers for their parity,
+    /// and a server that the cluster can spare is removed. `others` are the faults so far.
     fn reorganization(&self, others: &[Timed]) -> Vec<Timed> {
         let (random, mut faults, mut servers) =
             (self.random, Vec::new(), self.shape.main_servers());
@@ -228,15 +307,21 @@ impl Weather<'_> {
             let lasts_ms = pick(random, &[3000, 12_000, 20_000]);
             faults.push(Timed { at_ms: random.below(FAULTS_MS), mark: None, lasts_ms, fault });
         }
+        if random.below(3) == 0 {
+            let parity = if self.shape.parity == 1 { 2 } else { pick(random, &[1, 3]) };
+            let fault = Fault::new(Kind::Parity(parity), &[]);
+            let lasts_ms = pick(random, &[3000, 12_000, 20_000]);
+            faults.push(Timed { at_ms: random.below(FAULTS_MS), mark: None, lasts_ms, fault });
+        }
         faults
     }
 
-    /// May extend a fault of one server to the other server of its failure domain.
+    /// May extend a fault of one server to the other servers of its failure domain.
     fn spread(&self, fault: &mut Fault) {
         use Kind::*;
         if !matches!(fault.kind, Class | Drain | Remove | Lose) && self.random.below(2) == 0 {
-            let is_hit = |pair: &[String; 2]| pair.iter().any(|it| fault.machines.contains(it));
-            let hit = Vec::from_iter(self.shape.pairs().filter(is_hit).flatten());
+            let is_hit = |domain: &Vec<String>| domain.iter().any(|it| fault.machines.contains(it));
+            let hit = Vec::from_iter(self.shape.domains().into_iter().filter(is_hit).flatten());
             fault.machines.retain(|name| !hit.contains(name));
             fault.machines.extend(hit);
         }
@@ -247,9 +332,11 @@ impl Weather<'_> {
         use Kind::*;
         let random = self.random;
         let fault = |_| {
-            let kind = pick(random, &[FullDisk, Pause, Kill, PowerCut, PowerCutInJob]);
+            let kind = pick(random, &[FullDisk, NoInodes, Pause, Kill, PowerCut, PowerCutInJob]);
             let (mark, machines) = match kind {
-                FullDisk | Pause => (None, about_half(random, &self.shape.fast_servers())),
+                FullDisk | NoInodes | Pause => {
+                    (None, about_half(random, &self.shape.fast_servers()))
+                }
                 _ => (
                     Some(MOVES_DOWN.to_owned()),
                     vec![pick(random, &[LEADER.to_owned(), self.one("server")])],
@@ -287,8 +374,8 @@ impl Weather<'_> {
         let count = random.below(3);
         faults.extend((0..count).map(|_| self.any_fault(pick(random, &others))));
         // While the other servers are up and can take every stripe, a full disk fails no write.
-        if count == 0 && self.shape.servers > u16::from(self.shape.parity) + 1 {
-            faults.push(self.on_a_server(FullDisk));
+        if count == 0 && self.shape.can_spare_space() {
+            faults.push(self.on_a_server(pick(random, &[FullDisk, FullDisk, NoInodes])));
         }
         match random.below(24) {
             0 => faults.push(absence(
@@ -345,7 +432,7 @@ impl Weather<'_> {
             lasts_ms: pick(random, &[100, 1000]),
             fault: Fault::new(Kind::Upgrade, &[monitor]),
         };
-        let upgrades = Vec::from_iter(self.all("monitor").iter().map(upgrade));
+        let upgrades = Vec::from_iter(self.shape.all("monitor").iter().map(upgrade));
         [upgrades, self.silent_reader(&[])].concat()
     }
 
@@ -436,7 +523,7 @@ impl Weather<'_> {
             let mut timed =
                 self.on_a_server(pick(self.random, &[Kind::SlowScan, Kind::SpoilCache]));
             if self.random.below(4) == 0 {
-                timed.fault.machines = self.all("server");
+                timed.fault.machines = self.shape.all("server");
             }
             timed
         };
@@ -450,7 +537,10 @@ impl Weather<'_> {
             at_ms: self.random.below(FAULTS_MS),
             mark: Some(SENT.to_owned()),
             lasts_ms: 100,
-            fault: Fault { machines: self.all("monitor"), ..Fault::new(Kind::PowerCutInJob, &[]) },
+            fault: Fault {
+                machines: self.shape.all("monitor"),
+                ..Fault::new(Kind::PowerCutInJob, &[])
+            },
         };
         (0..4).map(cut).collect()
     }
@@ -487,11 +577,12 @@ impl Weather<'_> {
         };
         let machines = match random.below(10) {
             0 => self.shape.machines(),
-            1 => self.all(role()),
+            1 => self.shape.all(role()),
             2..5 => vec![any(), any()],
             _ => vec![any()],
         };
-        let is_cut = matches!(kind, Kind::Cut | Kind::CutOutgoing | Kind::CutIncoming);
+        let is_cut =
+            matches!(kind, Kind::Cut | Kind::CutOutgoing | Kind::CutIncoming | Kind::Link(_));
         let peers = Vec::from_iter((is_cut && random.below(3) == 0).then(any));
         let lasts_ms = pick(random, &DURATIONS_MS) * (80 + random.below(41)) / 100;
         Timed {
@@ -507,23 +598,9 @@ impl Weather<'_> {
         Timed { fault, lasts_ms: pick(self.random, &[10, timed.lasts_ms]), ..timed }
     }
 
-    fn all(&self, role: &str) -> Vec<String> {
-        self.shape.machines().into_iter().filter(|name| name.starts_with(role)).collect()
-    }
-
     fn one(&self, role: &str) -> String {
-        pick(self.random, &self.all(role))
+        pick(self.random, &self.shape.all(role))
     }
-}
-
-pub(super) fn pick<T: Clone>(random: &SeededRandom, choices: &[T]) -> T {
-    choices[random.below(choices.len() as u64) as usize].clone()
-}
-
-/// Returns at least one of the choices.
-pub(super) fn about_half<T: Clone>(random: &SeededRandom, choices: &[T]) -> Vec<T> {
-    let kept = Vec::from_iter(choices.iter().filter(|_| random.below(2) == 0).cloned());
-    if kept.is_empty() { vec![pick(random, choices)] } else { kept }
 }
 
 impl fmt::Display for Plan {
@@ -539,6 +616,9 @@ impl fmt::Display for Plan {
             let full = &self.full_at_the_end;
             writeln!(f, "  {fast:?}, janitor: {has_janitor}, full at the end: {full:?}")?;
         }
+        for servers in self.shape.domains().iter().filter(|servers| servers.len() > 1) {
+            writeln!(f, "  one failure domain: {}", servers.join(", "))?;
+        }
         if let Some(reader) = self.shape.reader() {
             writeln!(f, "  {reader} only reads")?;
         }
@@ -553,6 +633,9 @@ impl fmt::Display for Plan {
             if let Some(volume) = program.volume {
                 writeln!(f, "    in its own volume: {volume:?}")?;
             }
+        }
+        if let Some(Lasting { fault, moment }) = &self.lasting {
+            writeln!(f, "  for two minutes: {fault} ({moment:?})")?;
         }
         for Timed { at_ms, mark, lasts_ms, fault } in &self.faults {
             let [at, lasts] = [at_ms, lasts_ms].map(|ms| *ms as f64 / 1e3);

@@ -3,18 +3,17 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures::future::{OptionFuture, join, join_all};
+use futures::future::{OptionFuture, join, join_all, join3};
 use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
 use super::checks::{self, eventually};
 use super::claims::Claim;
 use super::cluster::{Cluster, Shape};
-use super::faults::Fault;
 use super::history::History;
-use super::plan::{FAULTS_MS, LEADER, MARKED, Plan, Timed};
+use super::plan::{FAULTS_MS, Plan, Timed};
 use super::programs::{Program, Spec};
-use super::{observer, setup, tiers};
+use super::{administrator, observer, setup, tiers};
 use crate::env::sim::run::{enter, simulate_as};
 use crate::env::sim::{marks, world};
 use crate::types::Ino;
@@ -39,7 +38,9 @@ pub(super) fn run(plan: Plan) -> ! {
         let (bound, least) =
             (plan.bound_ms.map(Duration::from_millis), Duration::from_millis(FAULTS_MS));
         let faults = async {
-            let faults = join(faults, sleep(least));
+            let lasting =
+                OptionFuture::from(plan.lasting.as_ref().map(|it| Box::pin(it.run(cluster))));
+            let faults = join3(faults, lasting, sleep(least));
             match &claim {
                 Some(claim) => claim.contest_during(faults).await,
                 None => faults.await,
@@ -52,6 +53,7 @@ pub(super) fn run(plan: Plan) -> ! {
         };
         let (programs, ()) = work(cluster, home, &plan.programs, bound, script).await;
         checks::check_secrets(cluster);
+        administrator::allow_deleting(cluster).await;
         tiers::check_at_rest(cluster).await;
         // Only a janitor restores the parity of stripes that were written during an outage.
         cluster.start_janitors();
@@ -163,19 +165,6 @@ async fn inject(cluster: &Cluster, Timed { at_ms, mark, lasts_ms, fault }: &Time
         },
         None => String::new(),
     };
-    let resolve = |names: &[String]| {
-        let resolve = |name: &String| match name.as_str() {
-            MARKED => marked.clone(),
-            LEADER => marks.last(marks::LEADS).expect("the cluster has started"),
-            _ => name.clone(),
-        };
-        let names = std::collections::BTreeSet::from_iter(names.iter().map(resolve));
-        Vec::from_iter(names)
-    };
-    let fault = Fault {
-        kind: fault.kind,
-        machines: resolve(&fault.machines),
-        peers: resolve(&fault.peers),
-    };
+    let fault = fault.resolved(cluster, &marked);
     fault.during(cluster, async { sleep(Duration::from_millis(*lasts_ms)).await }).await;
 }

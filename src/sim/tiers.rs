@@ -25,17 +25,12 @@ const QUIET_TIME: Duration = Duration::from_secs(7);
 impl Shape {
     /// The fast servers have the highest numbers.
     pub(super) fn fast_servers(self) -> Vec<String> {
-        let first = self.servers + self.spare_servers + 1;
+        let first = self.main_count() + 1;
         (first..first + self.fast.count).map(|number| format!("server-{number}")).collect()
     }
 
     pub(super) fn main_servers(self) -> Vec<String> {
-        (1..=self.servers + self.spare_servers).map(|number| format!("server-{number}")).collect()
-    }
-
-    /// The main and the fast server of each failure domain that has both.
-    pub(super) fn pairs(self) -> impl Iterator<Item = [String; 2]> {
-        self.main_servers().into_iter().zip(self.fast_servers()).map(Into::into)
+        (1..=self.main_count()).map(|number| format!("server-{number}")).collect()
     }
 
     pub(super) fn configure_fast_servers(self, dir: &NodeDir) -> anyhow::Result<()> {
@@ -44,12 +39,6 @@ impl Shape {
             file.capacity_bytes = Some(self.fast.capacity_bytes);
             file.packs_bytes = Some(self.fast.packs_bytes);
             file.save(&home)?;
-        }
-        for (pair, number) in self.pairs().zip(1..) {
-            for home in pair.map(|name| dir.of(&name)) {
-                let domain = format!("host-{number}");
-                ServerFile { domain, ..ServerFile::load(&home)? }.save(&home)?;
-            }
         }
         Ok(())
     }

@@ -9,7 +9,8 @@
 //!
 //! [`SimDisk::fail_after`] makes the disk fail after a given number of changes or syncs, even in
 //! the middle of a call, so that a test can crash at each point in turn. [`SimDisk::outlive`]
-//! simulates that only the process died at that point.
+//! simulates that only the process died at that point. [`SimDisk::set_errors`] and
+//! [`SimDisk::fail_call`] make calls fail while the process lives on.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::disk_errors::{Call, DiskErrors};
 use crate::env::disk::{Access, DirItem, Disk, DiskFile, DiskSpace};
 
 const SECTOR: usize = 512;
@@ -49,6 +51,14 @@ struct State {
     /// The number of reading calls so far, and the numbers of those that fail.
     reads: u64,
     failing_reads: Range<u64>,
+    /// The number of calls of any kind so far, and the number of one that fails.
+    calls: u64,
+    failing_call: Option<u64>,
+    errors: Option<DiskErrors>,
+    /// The number of syncs of files and directories so far.
+    flushes: u64,
+    /// The largest number of files and directories.
+    inodes_max: Option<u64>,
     is_sync_lost: bool,
     /// The unreadable directories, each with the errno that it returns.
     bad_dirs: BTreeMap<String, i32>,
@@ -67,6 +77,8 @@ struct Contents {
     bad: Vec<usize>,
     /// If the inode is damaged, the errno for opening, renaming or removing the file.
     bad_inode: Option<i32>,
+    /// The page cache has the file.
+    is_cached: bool,
 }
 
 #[derive(Clone)]
@@ -102,6 +114,11 @@ impl SimDisk {
                 bytes_read: 0,
                 reads: 0,
                 failing_reads: 0..0,
+                calls: 0,
+                failing_call: None,
+                errors: None,
+                flushes: 0,
+                inodes_max: None,
                 is_sync_lost: false,
                 bad_dirs: BTreeMap::new(),
                 capacity,
@@ -148,6 +165,45 @@ impl SimDisk {
         let outcome = work();
         let mut state = self.state.lock();
         (std::mem::take(&mut state.failing_reads).start < state.reads).then_some(outcome)
+    }
+
+    /// Makes one call of any kind fail with EIO: the one after the next `skipped` calls. A sync that
+    /// fails loses its writes, as with [`Self::lose_next_sync`].
+    pub fn fail_call(&self, skipped: u64) {
+        let mut state = self.state.lock();
+        state.failing_call = Some(state.calls + skipped);
+    }
+
+    /// Cancels [`Self::fail_call`]. Returns true if that call has failed already.
+    pub fn take_failed_call(&self) -> bool {
+        let mut state = self.state.lock();
+        state.failing_call.take().is_some_and(|call| call < state.calls)
+    }
+
+    /// Makes these calls fail with EIO from now on, or none.
+    pub fn set_errors(&self, errors: Option<DiskErrors>) {
+        self.state.lock().errors = errors;
+    }
+
+    /// Returns the value of [`Self::set_errors`].
+    pub fn errors(&self) -> Option<DiskErrors> {
+        self.state.lock().errors
+    }
+
+    /// Makes the next read of each file go to the medium.
+    pub fn drop_caches(&self) {
+        self.state.lock().files.values_mut().for_each(|file| file.is_cached = false);
+    }
+
+    /// Leaves this many free inodes, or lifts the limit.
+    pub fn limit_inodes(&self, free: Option<u64>) {
+        let mut state = self.state.lock();
+        state.inodes_max = free.map(|free| state.names.len() as u64 + free);
+    }
+
+    /// How many syncs of files and directories there were since the disk was made.
+    pub fn flushes(&self) -> u64 {
+        self.state.lock().flushes
     }
 
     /// Simulates that only the process died. The next process sees all changes, synced or not.
@@ -208,9 +264,13 @@ impl SimDisk {
     /// fail.
     #[cfg(test)]
     pub(crate) fn copy(&self) -> Self {
-        Self {
-            state: Arc::new(Mutex::new(State { steps_left: None, ..self.state.lock().clone() })),
-        }
+        let state = State {
+            steps_left: None,
+            failing_call: None,
+            errors: None,
+            ..self.state.lock().clone()
+        };
+        Self { state: Arc::new(Mutex::new(state)) }
     }
 
     /// Silently flips one bit of a file, both in the cache and on the medium, to simulate bit rot.
@@ -305,24 +365,41 @@ impl SimDisk {
 }
 
 impl State {
+    /// Counts a call, and fails if `fail_call` or `set_errors` has chosen it.
+    fn call(&mut self, call: Call) -> io::Result<()> {
+        let fails = self.failing_call == Some(self.calls)
+            || self.errors.is_some_and(|errors| errors.fails(call, Dice(self.calls).next()));
+        self.calls += 1;
+        if fails { Err(io::Error::from_raw_os_error(libc::EIO)) } else { Ok(()) }
+    }
+
+    fn free_inodes(&self) -> Option<u64> {
+        self.inodes_max.map(|max| max.saturating_sub(self.names.len() as u64))
+    }
+
+    fn require_inode(&self) -> io::Result<()> {
+        match self.free_inodes() {
+            Some(0) => Err(io::Error::from_raw_os_error(libc::ENOSPC)),
+            _ => Ok(()),
+        }
+    }
+
     /// Counts a change or sync, and fails if the limit set by `fail_after` has been reached.
     fn step(&mut self) -> io::Result<()> {
         self.steps += 1;
         match &mut self.steps_left {
-            None => Ok(()),
-            Some(0) => Err(io::Error::other("the simulated disk died")),
-            Some(left) => {
-                *left -= 1;
-                Ok(())
-            }
+            None => {}
+            Some(0) => return Err(io::Error::other("the simulated disk died")),
+            Some(left) => *left -= 1,
         }
+        self.call(Call::Change)
     }
 
     /// Counts a reading call, and fails if `with_failing_reads` has chosen it.
-    fn count_read(&mut self) -> io::Result<()> {
+    fn count_read(&mut self, call: Call) -> io::Result<()> {
         let fails = self.failing_reads.contains(&self.reads);
         self.reads += 1;
-        if fails { Err(io::Error::from_raw_os_error(libc::EIO)) } else { Ok(()) }
+        if fails { Err(io::Error::from_raw_os_error(libc::EIO)) } else { self.call(call) }
     }
 
     fn change(&mut self, change: NameChange) {
@@ -392,6 +469,7 @@ impl Contents {
             }
         }
         self.seen = self.durable.clone();
+        self.is_cached = false;
     }
 
     /// Stores a random subset of a write's sectors on the medium.
@@ -415,11 +493,15 @@ struct Dice(u64);
 
 impl Dice {
     fn throw(&mut self) -> bool {
+        self.next() & 1 == 1
+    }
+
+    fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.0;
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (x ^ (x >> 31)) & 1 == 1
+        x ^ (x >> 31)
     }
 }
 
@@ -446,6 +528,7 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.require_parent(dir)?;
         if !state.names.contains_key(dir) {
+            state.require_inode()?;
             state.step()?;
             state.change(NameChange {
                 dir: parent(dir).into(),
@@ -476,7 +559,7 @@ impl Disk for SimDisk {
             })
             .collect();
         if !items.is_empty() {
-            state.count_read()?;
+            state.count_read(Call::Read)?;
         }
         Ok(items)
     }
@@ -492,6 +575,7 @@ impl Disk for SimDisk {
             contents.preallocate = 0;
             contents.writes.push(Write::Length(0));
         } else {
+            state.require_inode()?;
             let file = state.next_file;
             state.next_file += 1;
             state.files.insert(file, Contents::default());
@@ -508,7 +592,7 @@ impl Disk for SimDisk {
     fn open(&self, path: &str, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state.lock();
         state.opens += 1;
-        state.count_read()?;
+        state.count_read(Call::Cached)?;
         Ok(Arc::new(Handle {
             disk: self.clone(),
             file: state.file(path)?,
@@ -549,6 +633,7 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.check_dir(dir)?;
         state.step()?;
+        state.flushes += 1;
         let (synced, rest) = std::mem::take(&mut state.name_changes)
             .into_iter()
             .partition(|change| change.dir == dir);
@@ -560,8 +645,15 @@ impl Disk for SimDisk {
         Ok(())
     }
 
+    fn free_inodes(&self) -> io::Result<Option<u64>> {
+        let mut state = self.state.lock();
+        state.call(Call::Cached)?;
+        Ok(state.free_inodes())
+    }
+
     fn space(&self) -> io::Result<DiskSpace> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        state.call(Call::Cached)?;
         Ok(DiskSpace {
             total_bytes: state.capacity,
             free_bytes: state.capacity.saturating_sub(state.used()),
@@ -577,6 +669,29 @@ struct Handle {
 }
 
 impl Handle {
+    fn uses_cache(&self, offset: u64, length: usize) -> bool {
+        self.access == Access::Cached || !(offset as usize | length).is_multiple_of(PAGE)
+    }
+
+    fn read_with(&self, uses_cache: bool, offset: u64, length: usize) -> io::Result<Bytes> {
+        let is_hit = uses_cache && self.with(false, |file, _| Ok(file.is_cached))?;
+        self.disk.state.lock().count_read(if is_hit { Call::Cached } else { Call::Read })?;
+        self.disk.state.lock().bytes_read += length as u64;
+        self.with(false, |file, _| {
+            let from = offset as usize;
+            if file.bad.iter().any(|bad| (from..from + length).contains(bad)) {
+                // The page cache reports every failure as EIO. Direct reads get the device's own
+                // error.
+                let errno = if self.access == Access::Direct { libc::ENODATA } else { libc::EIO };
+                return Err(io::Error::from_raw_os_error(errno));
+            }
+            file.is_cached |= uses_cache;
+            let bytes = file.seen.get(from..from + length);
+            let bytes = bytes.ok_or(io::ErrorKind::UnexpectedEof)?;
+            Ok(Bytes::copy_from_slice(bytes))
+        })
+    }
+
     fn with<T>(
         &self,
         is_change: bool,
@@ -597,30 +712,21 @@ impl Handle {
 
 impl DiskFile for Handle {
     fn length(&self) -> io::Result<u64> {
-        self.disk.state.lock().count_read()?;
+        self.disk.state.lock().count_read(Call::Cached)?;
         self.with(false, |file, _| Ok(file.seen.len() as u64))
     }
 
     fn inode(&self) -> io::Result<u64> {
-        self.disk.state.lock().count_read()?;
+        self.disk.state.lock().count_read(Call::Cached)?;
         Ok(self.file)
     }
 
     fn read(&self, offset: u64, length: usize) -> io::Result<Bytes> {
-        self.disk.state.lock().count_read()?;
-        self.disk.state.lock().bytes_read += length as u64;
-        self.with(false, |file, _| {
-            let from = offset as usize;
-            if file.bad.iter().any(|bad| (from..from + length).contains(bad)) {
-                // The page cache reports every failure as EIO. Direct reads get the device's own
-                // error.
-                let errno = if self.access == Access::Direct { libc::ENODATA } else { libc::EIO };
-                return Err(io::Error::from_raw_os_error(errno));
-            }
-            let bytes = file.seen.get(from..from + length);
-            let bytes = bytes.ok_or(io::ErrorKind::UnexpectedEof)?;
-            Ok(Bytes::copy_from_slice(bytes))
-        })
+        self.read_with(self.uses_cache(offset, length), offset, length)
+    }
+
+    fn read_uncached(&self, offset: u64, length: usize) -> io::Result<Bytes> {
+        self.read_with(self.access == Access::Cached, offset, length)
     }
 
     fn try_read(&self, offset: u64, length: usize) -> Option<Bytes> {
@@ -629,6 +735,7 @@ impl DiskFile for Handle {
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.with(true, |file, free| {
+            file.is_cached |= self.uses_cache(offset, bytes.len());
             let offset = offset as usize;
             let growth = (offset + bytes.len()).saturating_sub(file.allocated());
             if growth as u64 > free {
@@ -652,14 +759,21 @@ impl DiskFile for Handle {
     fn sync(&self) -> io::Result<()> {
         self.disk.state.lock().syncs += 1;
         let is_lost = std::mem::take(&mut self.disk.state.lock().is_sync_lost);
-        self.with(true, |file, _| {
+        self.disk.state.lock().flushes += 1;
+        let synced = self.with(true, |file, _| {
             if is_lost {
-                file.writes.clear();
                 return Err(io::Error::from_raw_os_error(libc::EIO));
             }
             file.sync();
             Ok(())
-        })
+        });
+        if synced.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EIO)) {
+            self.with(false, |file, _| {
+                file.writes.clear();
+                Ok(())
+            })?;
+        }
+        synced
     }
 
     fn preallocate(&self, length: u64) -> io::Result<()> {
@@ -678,6 +792,7 @@ impl DiskFile for Handle {
             file.sync();
             let offset = (offset as usize).min(file.seen.len());
             let from_disk = file.durable.get(offset..).unwrap_or_default();
+            file.is_cached = false;
             file.seen.truncate(offset);
             file.seen.extend_from_slice(from_disk);
             Ok(())
@@ -732,6 +847,17 @@ mod tests {
             outcomes.insert((back.to_vec(), disk.files().len()));
         }
         assert_eq!(outcomes.len(), 4, "{outcomes:?}");
+    }
+
+    #[test]
+    fn only_cached_pages_stay_readable_when_the_medium_fails() {
+        let disk = SimDisk::new(1 << 20);
+        disk.create("a", Access::Cached).unwrap().write(0, &[1; PAGE]).unwrap();
+        let reads = |access| disk.open("a", access).unwrap().read(0, PAGE).is_ok();
+        disk.set_errors(Some(DiskErrors::Medium));
+        assert_eq!([Access::Cached, Access::Direct].map(reads), [true, false]);
+        disk.drop_caches();
+        assert!(!reads(Access::Cached));
     }
 
     #[test]

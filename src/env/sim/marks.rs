@@ -18,6 +18,7 @@ pub(crate) const VOTERS_CHANGE: [&str; 2] =
     ["the voters begin to change", "a joint membership is applied"];
 
 pub(crate) const MOVES_DOWN: &str = "shards move down";
+pub(crate) const REBUILT: &str = "a shard is rebuilt";
 pub(crate) const RECOVERS: &str = "a mount begins to recover";
 pub(crate) const DATA_PARKED: &str = "data is parked";
 pub(crate) const NAME_LOST: &str = "a name is lost";
@@ -52,6 +53,7 @@ pub(crate) const MARKS: &[&str] = &[
     LEASE_EXPIRED,
     VOTERS_CHANGE[0],
     VOTERS_CHANGE[1],
+    "another monitor has pinged a server",
     "a mount is frozen",
     "a mount restarts",
     "a mutation is cancelled",
@@ -85,7 +87,7 @@ pub(crate) const MARKS: &[&str] = &[
     "a server is full",
     MOVES_DOWN,
     "a fast stripe falls back to the main servers",
-    "a shard is rebuilt",
+    REBUILT,
     "a torn shard is dropped",
     "a server registers while it scans",
     "a scanning server opens a shard by name",

@@ -5,6 +5,7 @@
 
 mod clock;
 pub mod disk;
+mod disk_errors;
 #[cfg(test)]
 pub(crate) mod libc;
 #[cfg(test)]
@@ -22,4 +23,5 @@ pub(crate) mod run;
 pub(crate) mod world;
 
 pub use clock::ManualClock;
+pub use disk_errors::DiskErrors;
 pub use random::SeededRandom;

@@ -3,7 +3,8 @@
 //! A cut stalls one direction between two machines. When it is mended, the stalled bytes still wait
 //! for TCP's next retransmission. As with our socket options on a real network, a connection that
 //! is stalled for [`DEAD_AFTER`] breaks at both ends. A killed process closes its connections; a
-//! machine that loses power leaves them stalled for good.
+//! machine that loses power leaves them stalled for good. A [`Flaw`] affects only a part of the
+//! traffic.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -16,6 +17,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
@@ -33,6 +35,19 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const RETRANSMIT_AFTER: Duration = Duration::from_millis(200);
 /// On a flaky machine, one write in this many breaks its connection.
 const FLAKY_ONE_IN: u64 = 12;
+/// A longer write is a large packet. Handshakes and heartbeats are shorter.
+const PACKET_BYTES: usize = 4096;
+
+/// A partial failure of the direction from one machine to another.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Flaw {
+    /// A firewall drops the connections that are opened in this direction, also existing ones.
+    BlockedPort,
+    /// A connection stalls at its first large packet, as it does with a wrong MTU.
+    LostLargePackets,
+    /// The receiver's connections share this many kilobits a second, packet by packet.
+    Bandwidth(u64),
+}
 
 /// The connections that arrive at a port, with the addresses of their peers.
 pub(crate) type Port = UnboundedReceiver<(Socket, SocketAddr)>;
@@ -42,6 +57,9 @@ pub(crate) struct Network {
     ports: BTreeMap<SocketAddr, UnboundedSender<(Socket, SocketAddr)>>,
     /// How many faults cut the direction from one machine to another.
     cuts: BTreeMap<(IpAddr, IpAddr), u32>,
+    flaws: BTreeMap<(IpAddr, IpAddr), Vec<Flaw>>,
+    /// The time until which each machine's slow link is taken.
+    busy_until: BTreeMap<IpAddr, Instant>,
     /// The machines whose connections break at random, once for each such fault.
     pub(crate) flaky: Vec<IpAddr>,
     connections: Vec<Weak<Mutex<Connection>>>,
@@ -62,6 +80,8 @@ struct Pipe {
     /// The writes with their times of arrival. An empty one is the end of the stream.
     chunks: VecDeque<(Instant, Bytes)>,
     bytes: usize,
+    /// How many bytes of the first write have had their turn on the link.
+    transmitted: usize,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
@@ -74,6 +94,21 @@ impl Network {
     /// Undoes one [`Self::cut`].
     pub(crate) fn mend(&mut self, from: IpAddr, to: IpAddr) {
         *self.cuts.get_mut(&(from, to)).expect("it was cut") -= 1;
+        self.retransmit(from, to);
+    }
+
+    pub(crate) fn impair(&mut self, from: IpAddr, to: IpAddr, flaw: Flaw) {
+        self.flaws.entry((from, to)).or_default().push(flaw);
+    }
+
+    /// Undoes one [`Self::impair`].
+    pub(crate) fn repair(&mut self, from: IpAddr, to: IpAddr, flaw: Flaw) {
+        let flaws = self.flaws.entry((from, to)).or_default();
+        flaws.remove(flaws.iter().position(|one| *one == flaw).expect("it was impaired"));
+        self.retransmit(from, to);
+    }
+
+    fn retransmit(&self, from: IpAddr, to: IpAddr) {
         self.each_of(from, |connection| {
             if let Some(end) = connection.ends.iter().position(|ip| *ip == from)
                 && connection.ends[1 - end] == to
@@ -107,8 +142,47 @@ impl Network {
         self.cuts.get(&(from, to)).is_some_and(|faults| *faults > 0)
     }
 
-    fn is_cut_either_way(&self, [one, other]: [IpAddr; 2]) -> bool {
-        self.is_cut(one, other) || self.is_cut(other, one)
+    fn flaws(&self, from: IpAddr, to: IpAddr) -> &[Flaw] {
+        self.flaws.get(&(from, to)).map_or(&[], Vec::as_slice)
+    }
+
+    fn is_blocked(&self, [caller, listener]: [IpAddr; 2]) -> bool {
+        self.flaws(caller, listener).contains(&Flaw::BlockedPort)
+    }
+
+    fn can_connect(&self, ends @ [one, other]: [IpAddr; 2]) -> bool {
+        !(self.is_cut(one, other) || self.is_cut(other, one) || self.is_blocked(ends))
+    }
+
+    /// Returns true if the caller can connect, and receive a large answer.
+    pub(crate) fn can_fetch(&self, caller: IpAddr, listener: IpAddr) -> bool {
+        self.can_connect([caller, listener])
+            && !self.flaws(listener, caller).contains(&Flaw::LostLargePackets)
+    }
+
+    /// Returns true if the next bytes from this end of the connection cannot arrive.
+    fn is_stalled(&self, connection: &Connection, end: usize) -> bool {
+        let (from, to) = (connection.ends[end], connection.ends[1 - end]);
+        let next = connection.pipes[end].chunks.front();
+        let is_large = next.is_some_and(|(_, bytes)| bytes.len() > PACKET_BYTES);
+        connection.is_orphaned
+            || self.is_cut(from, to)
+            || self.is_blocked(connection.ends)
+            || (is_large && self.flaws(from, to).contains(&Flaw::LostLargePackets))
+    }
+
+    /// Sends the next part of a write, and returns its length. A slow link postpones `due`.
+    fn transmit(&mut self, from: IpAddr, to: IpAddr, length: usize, due: &mut Instant) -> usize {
+        let limit = self.flaws(from, to).iter().find_map(|flaw| match flaw {
+            Flaw::Bandwidth(kilobits) => Some(*kilobits),
+            _ => None,
+        });
+        let Some(kilobits) = limit.filter(|_| length > 0) else { return length };
+        let (length, now) = (length.min(PACKET_BYTES), Instant::now());
+        let busy_until = self.busy_until.entry(to).or_insert(now);
+        *busy_until = now.max(*busy_until) + Duration::from_micros(length as u64 * 8000 / kilobits);
+        *due = (*due).max(*busy_until);
+        length
     }
 }
 
@@ -120,7 +194,7 @@ pub(crate) async fn time_out_connections() {
         network.connections.retain(|connection| connection.strong_count() > 0);
         for connection in network.connections.iter().filter_map(Weak::upgrade) {
             let mut connection = connection.lock();
-            if !connection.is_orphaned && !network.is_cut_either_way(connection.ends) {
+            if !(0..2).any(|end| network.is_stalled(&connection, end)) {
                 connection.stalled_since = None;
             } else if connection.stalled_since.get_or_insert_with(Instant::now).elapsed()
                 >= DEAD_AFTER
@@ -148,7 +222,7 @@ pub(in crate::env) fn listen(process: &Process, mut address: SocketAddr) -> (Por
 pub(in crate::env) async fn connect(process: &Process, address: SocketAddr) -> io::Result<Socket> {
     let (network, ends) = (&world::get().network, [process.machine.ip, address.ip()]);
     sleep(latency()).await;
-    while network.lock().is_cut_either_way(ends) {
+    while !network.lock().can_connect(ends) {
         sleep(RETRY_INTERVAL).await;
     }
     let connection = Arc::new(Mutex::new(Connection {
@@ -225,17 +299,21 @@ impl AsyncRead for Socket {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         let (from, to) = (connection.ends[1 - *end], connection.ends[*end]);
-        let is_stalled = connection.is_orphaned || world::get().network.lock().is_cut(from, to);
+        let is_stalled = world::get().network.lock().is_stalled(&connection, 1 - *end);
         let pipe = &mut connection.pipes[1 - *end];
         pipe.reader = Some(context.waker().clone());
         let Some((due, bytes)) = pipe.chunks.front_mut().filter(|_| !is_stalled) else {
             return Poll::Pending;
         };
+        if pipe.transmitted == 0 {
+            pipe.transmitted = world::get().network.lock().transmit(from, to, bytes.len(), due);
+        }
         if *due > Instant::now() {
             arrival.set(sleep_until(*due));
             ready!(arrival.as_mut().poll(context));
         }
-        let length = bytes.len().min(into.remaining());
+        let length = pipe.transmitted.min(into.remaining());
+        pipe.transmitted -= length;
         into.put_slice(&bytes[..length]);
         bytes.advance(length);
         if bytes.is_empty() && length > 0 {

@@ -29,6 +29,8 @@ use crate::env::worker::{self, Next, Step};
 use crate::wire::metadata::{Request, Response};
 
 const DISK_BYTES: u64 = 1 << 40;
+/// How often a job checks whether its disk still hangs.
+const HANG_POLL: Duration = Duration::from_millis(100);
 /// One poll in this many is postponed, so that tasks that are ready run in varying order.
 const POSTPONED_ONE_IN: u64 = 16;
 
@@ -82,6 +84,10 @@ pub(crate) struct Hardware {
     pub(crate) boots: u64,
     /// The longest time that a slow disk adds to a job.
     pub(crate) disk_delay_ms: u64,
+    /// The time that each sync of a file or a directory takes.
+    pub(crate) flush_time: Duration,
+    /// How many faults keep all jobs from starting or ending.
+    pub(crate) disk_hangs: u32,
     /// The time that each step of a server's scan takes in addition, as it does on a large disk.
     pub(crate) scan_delay: Duration,
     /// How many faults keep a monitor from writing its Raft log.
@@ -115,6 +121,29 @@ impl Machine {
         match world::get().disks.below(longest + 1) {
             0 => tokio::task::yield_now().await,
             delay => tokio::time::sleep(Duration::from_millis(delay)).await,
+        }
+        while self.hardware.lock().disk_hangs > 0 {
+            tokio::time::sleep(HANG_POLL).await;
+        }
+    }
+
+    /// Runs a job in one piece, and waits for as long as its flushes take. The time of `early`
+    /// flushes passes before the job, and the rest afterwards.
+    async fn run_job<T>(&self, early: u64, job: impl FnOnce() -> T) -> T {
+        let flushes = || self.hardware.lock().disks.values().map(SimDisk::flushes).sum::<u64>();
+        self.wait_for_flushes(early).await;
+        let before = flushes();
+        let done = job();
+        self.wait_for_flushes(flushes().saturating_sub(before + early)).await;
+        done
+    }
+
+    async fn wait_for_flushes(&self, count: u64) {
+        for _ in 0..count {
+            let time = self.hardware.lock().flush_time;
+            if !time.is_zero() {
+                tokio::time::sleep(time).await;
+            }
         }
     }
 }
@@ -178,7 +207,7 @@ impl Process {
         let machine = Arc::clone(&self.machine);
         self.spawn(async move {
             machine.wait_for_disk().await;
-            let done = job();
+            let done = machine.run_job(0, job).await;
             machine.wait_for_disk().await;
             done
         })
@@ -189,7 +218,7 @@ impl Process {
     pub(crate) fn worker<J: Send + 'static>(
         self: &Arc<Self>,
         name: &str,
-        waiting: Receiver<J>,
+        mut waiting: Receiver<J>,
         first: Next,
         mut step: impl Step<J>,
     ) -> UnboundedSender<()> {
@@ -225,7 +254,10 @@ impl Process {
                 while is_log && machine.hardware.lock().log_stalls > 0 {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
-                next = worker::dispatch(&mut step, received, &waiting);
+                // The log acknowledges inside its step, so its first flush must come before it.
+                let (step, waiting) = (&mut step, &mut waiting);
+                let job = move || worker::dispatch(step, received, waiting);
+                next = machine.run_job(is_log.into(), job).await;
             }
         });
         bell

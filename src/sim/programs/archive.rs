@@ -21,10 +21,10 @@ use crate::client::fs::Place;
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::sim::checker::Checker;
+use crate::sim::choices::pick;
 use crate::sim::cluster::Mount;
 use crate::sim::crash::Thread;
 use crate::sim::history::{Fate, History, Span};
-use crate::sim::plan::pick;
 use crate::types::{Errno, Ino};
 use crate::wire::mutations::RenameMode;
 

@@ -19,12 +19,12 @@ use crate::client::{Fs, WalFile};
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::sim::checker::Checker;
+use crate::sim::choices::pick;
 use crate::sim::cluster::Mount;
 use crate::sim::crash::Thread;
 use crate::sim::history::{Fate, History, Span};
 use crate::sim::models::locks::Strength::{self, Exclusive, Shared, Unlocked};
 use crate::sim::models::locks::{BYTES, Held, NOTHING, Probe, Timeline, violation};
-use crate::sim::plan::pick;
 use crate::types::{Errno, FileKind, Ino, LockKind, LockMode, LockOwner, LockRange};
 
 const PER_FILE: usize = BYTES / 2;

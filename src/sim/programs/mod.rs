@@ -21,9 +21,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::checker::Checker;
+use super::choices::{about_half, pick};
 use super::cluster::{Cluster, Mount};
 use super::history::History;
-use super::plan::{about_half, pick};
 use super::setup::VolumeSetup;
 use crate::client::Fs;
 use crate::client::fs::{Caller, NewInode, OpenMode};
@@ -338,7 +338,7 @@ fn prepared<T>(answer: Option<Result<T, Errno>>) -> T {
 
 /// Returns the bytes that the write of this number puts at these offsets of a file. They differ for
 /// each number and offset. Number 0 is a hole.
-fn content(write: u64, range: std::ops::Range<usize>) -> Bytes {
+pub(super) fn content(write: u64, range: std::ops::Range<usize>) -> Bytes {
     thread_local! {
         static NOISE: Bytes = {
             let random = SeededRandom::new(0);
@@ -362,7 +362,7 @@ fn must_be_parked(history: &History<'_>, ino: Ino, content: &[u8]) {
 }
 
 /// The result of a read, which the history shows by its length.
-struct Content(Vec<u8>);
+pub(super) struct Content(pub(super) Vec<u8>);
 
 impl std::fmt::Debug for Content {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -379,7 +379,7 @@ async fn resolve(fs: &Fs, mut ino: Ino, path: Vec<String>) -> Result<Ino, Errno>
 }
 
 /// Reads the whole file at this path below `ino`.
-async fn read_path(fs: Arc<Fs>, ino: Ino, path: Vec<String>) -> Result<Content, Errno> {
+pub(super) async fn read_path(fs: Arc<Fs>, ino: Ino, path: Vec<String>) -> Result<Content, Errno> {
     let ino = resolve(&fs, ino, path).await?;
     let handle = fs.open(ino, OpenMode { write: false, ..READ_WRITE }).await?;
     let read = fs.read(handle, 0, TRANSFER_MAX as u32).await;
