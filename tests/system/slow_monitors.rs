@@ -1,4 +1,4 @@
-//! Tests of `up` while a monitor starts slowly, or not at all.
+//! Tests of `up` while a monitor starts slowly, or not at all, and of a monitor behind a slow link.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -6,7 +6,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use rustix::fs::{XattrFlags, setxattr};
+
 use crate::common::cluster::{Cluster, OKAPIFS, success, text};
+use crate::common::hosts::{Hosts, MONITORS};
 use crate::common::runner::tests;
 use crate::common::tools::{need, with_fake_clock};
 use crate::common::{stays, wait_for};
@@ -17,6 +20,7 @@ tests![
     up_continues_without_one_stuck_monitor_of_three: Waits,
     up_continues_without_a_learner_that_does_not_catch_up,
     up_gives_up_on_a_stuck_monitor_and_quotes_its_log: Waits,
+    a_monitor_catches_up_over_a_slow_link: Waits,
 ];
 
 const SOON: Duration = Duration::from_secs(120);
@@ -134,4 +138,21 @@ fn up_continues_without_a_learner_that_does_not_catch_up() {
     let error = said.lines().find(|line| line.ends_with("all others work"));
     assert!(error.is_some_and(|line| line.contains("monitor-2 does not vote yet")), "{said}");
     cluster.wait_healthy();
+}
+
+fn a_monitor_catches_up_over_a_slow_link() {
+    need(&["tc"]);
+    let hosts = Hosts::start();
+    let far = hosts.leader() % MONITORS + 1;
+    hosts.net.cut(far);
+    // These entries fill one message of the largest size, and part of a second.
+    for round in 0..25 {
+        setxattr(hosts.mnt(), "user.log", &[round; 60_000], XattrFlags::empty()).expect("set");
+    }
+    hosts.net.throttle(far, 1);
+    hosts.net.heal();
+    wait_for("the monitor has caught up", SOON, || {
+        let monitor = &hosts.status()?["monitors"][far - 1];
+        (monitor["state"] == "up" && monitor["lag"] == 0).then_some(())
+    });
 }

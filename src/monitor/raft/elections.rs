@@ -19,7 +19,7 @@
 //!
 //! One more rule is our own: a leader whose disk is nearly full **yields** if a majority has free
 //! space, because they can continue when it cannot. A member that is short of space lets the others
-//! stand first.
+//! stand first. On slow disks, [`Patience`] keeps the members from interrupting an election.
 //!
 //! All times come from a monotonic clock. A long gap between two steps is treated as a pause of
 //! this process (a suspended virtual machine, for example), and does not count as silence of the
@@ -28,6 +28,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::patience::{Patience, Progress};
 use crate::env::random::Random;
 use crate::types::{DiskRoom, Position};
 
@@ -42,7 +43,7 @@ pub(super) struct Timing {
     pub(super) silence: (Duration, Duration),
     /// How long a member waits for the answers to its poll, and how long a promised vote holds.
     pub(super) poll: Duration,
-    /// How long a candidate waits for votes.
+    /// How long a candidate waits for votes, unless its [`Patience`] lasts longer.
     pub(super) vote: Duration,
     /// A leader that no majority has answered for this long steps down.
     pub(super) deaf: Duration,
@@ -76,6 +77,9 @@ pub(super) struct View {
     pub(super) room: DiskRoom,
     /// The other members that answer this leader and have enough free space.
     pub(super) roomy: BTreeSet<u64>,
+    /// The members that answer this leader's heartbeats, but that its entries do not reach.
+    pub(super) unreached: BTreeSet<u64>,
+    pub(super) progress: Progress,
 }
 
 impl View {
@@ -132,6 +136,7 @@ pub(super) struct Elections {
     promised: Option<(u64, Duration)>,
     /// The candidates that have received such a promise since there last was a leader.
     had_turn: BTreeSet<u64>,
+    patience: Patience,
 }
 
 impl Elections {
@@ -147,6 +152,7 @@ impl Elections {
             last_heartbeat: None,
             promised: None,
             had_turn: BTreeSet::new(),
+            patience: Patience::default(),
         };
         elections.wait_for_silence(now);
         elections
@@ -155,6 +161,7 @@ impl Elections {
     /// Returns the action that is due now, if any. Must be called frequently.
     pub(super) fn step(&mut self, now: Duration, view: &View) -> Option<Decision> {
         self.excuse_pause(now);
+        self.patience.observe(now, view.progress);
         match (&self.state, view.leads) {
             (State::Leading { .. }, false) => self.wait_for_silence(now),
             (State::Leading { .. }, true) | (_, false) => {}
@@ -164,6 +171,7 @@ impl Elections {
             }
         }
         if let State::Leading { heard } = &mut self.state {
+            self.patience.end();
             // A new voter also gets the full timeout to answer.
             for voter in view.voters.iter().flatten() {
                 heard.entry(*voter).or_insert(now);
@@ -171,7 +179,7 @@ impl Elections {
             let yields = view.room == DiskRoom::Reserve && view.is_majority(&view.roomy);
             let is_unfit = yields || !view.may_lead(self.me) || self.is_deaf(now, view);
             let leaves = view.room != DiskRoom::Full && is_unfit;
-            return leaves.then(|| self.step_down(now));
+            return leaves.then(|| self.step_down(now, view));
         }
         if !view.may_lead(self.me) {
             self.wait_for_silence(now);
@@ -183,6 +191,7 @@ impl Elections {
     /// Records a heartbeat from a leader of this term or a newer one.
     pub(super) fn on_heartbeat(&mut self, now: Duration) {
         self.last_heartbeat = Some(now);
+        self.patience.end();
         self.had_turn.clear();
         if !matches!(self.state, State::Leading { .. }) {
             self.wait_for_silence(now);
@@ -228,7 +237,7 @@ impl Elections {
         };
         // If two members poll each other at the same time, one must give way.
         let gives_way = !stands || (theirs, from) > (mine, self.me);
-        if is_loyal || is_promised || theirs < mine || !gives_way {
+        if is_loyal || is_promised || theirs < mine || !gives_way || self.patience.waits(now) {
             return false;
         }
         if !self.had_turn.insert(from) {
@@ -261,6 +270,10 @@ impl Elections {
             if view.room != DiskRoom::Enough { self.timing.silence.1 * 2 } else { Duration::ZERO };
         match &self.state {
             State::Waiting { until } if now < *until + turn && !alone => None,
+            State::Waiting { .. } | State::Polling { .. } if self.patience.waits(now) => {
+                self.wait_a_little(now);
+                None
+            }
             State::Waiting { .. } if alone => Some(self.stand(now)),
             State::Waiting { .. } => {
                 let yes = BTreeSet::from([self.me]);
@@ -285,14 +298,17 @@ impl Elections {
         let State::Leading { heard } = &self.state else { return false };
         let answering = heard.iter().filter(|(_, at)| now < **at + self.timing.deaf);
         let mut members: BTreeSet<u64> = answering.map(|(id, _)| *id).collect();
+        members.retain(|id| !view.unreached.contains(id));
         members.insert(self.me);
         // A leader that is being removed from the voters leads until that change is committed. Only
         // the other members count towards its majority.
         !view.is_majority(&members)
     }
 
-    fn step_down(&mut self, now: Duration) -> Decision {
-        self.wait_for_silence(now);
+    fn step_down(&mut self, now: Duration, view: &View) -> Decision {
+        // A member whose entries are lost could still win the next election, so it goes last.
+        let turn = if view.unreached.is_empty() { Duration::ZERO } else { self.timing.silence.1 };
+        self.wait_for_silence(now + turn);
         Decision::StepDown
     }
 
@@ -417,6 +433,19 @@ mod tests {
         let (now, decision) = until_decided(&mut behind, 0, &view);
         assert_eq!(decision, Decision::Poll);
         assert!(behind.would_vote(ms(now), 2, at(6), at(5)));
+    }
+
+    #[test]
+    fn a_member_with_a_slow_disk_leaves_an_election_alone_until_it_has_a_winner() {
+        let (idle, mut one) = (view(false, &[1, 2, 3]), member(1));
+        for now in (50..5000).step_by(50) {
+            let saving_vote = ms(if now <= 2000 { now } else { 0 });
+            let view = View { progress: Progress { saving_vote, ..idle.progress }, ..idle.clone() };
+            assert_eq!(one.step(ms(now), &view), None);
+            assert!(!one.would_vote(ms(now), 2, at(5), at(5)), "at {now}");
+        }
+        one.on_heartbeat(ms(5000));
+        assert!(one.would_vote(ms(5500), 2, at(5), at(5)), "the winner has died");
     }
 
     #[test]

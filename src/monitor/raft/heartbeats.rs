@@ -15,10 +15,14 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::deliveries::Deliveries;
 use super::elections::{Decision, Elections, Timing, View};
 use super::flushes::Flushes;
 use super::hashes::{self, Comparison, Hashes};
+use super::lag::Lag;
 use super::log::Log;
+use super::patience::Progress;
+use super::probe;
 use super::room::Gauge;
 use super::storage::LogStorage;
 use super::transport::Transport;
@@ -31,6 +35,8 @@ use crate::wire::peers::{Answer, Ask, Heartbeat, NOBODY, StateHash, Vote};
 
 /// A Raft core that has not responded for this long is considered hung.
 const CORE_TIMEOUT: Duration = Duration::from_secs(3);
+/// See [`Heard::is_behind`].
+const BEHIND_MAX: Duration = Duration::from_secs(15);
 /// How often the core is probed.
 const CORE_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the disk's free space is measured.
@@ -43,11 +49,21 @@ pub(crate) struct Heard {
     pub applied: u64,
     /// How long the member has been silent.
     pub silent: Duration,
+    /// At its last reply, how long the member had lacked an entry that the leader has applied.
+    pub behind: Duration,
     /// The free space on the member's disk.
     pub room: DiskRoom,
 }
 
+impl Heard {
+    /// Returns true if the member is so far behind that the cluster must not count on it.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.behind >= BEHIND_MAX
+    }
+}
+
 /// A member's reply to a heartbeat.
+#[derive(Default)]
 struct Reply {
     /// When the heartbeat was sent.
     sent: Duration,
@@ -68,8 +84,9 @@ pub(super) struct Heartbeats {
     comparison: Mutex<Comparison>,
     hashes: Arc<Hashes>,
     gauge: Arc<Gauge>,
-    /// The last answer of each member.
-    heard: Mutex<BTreeMap<u64, Reply>>,
+    deliveries: Arc<Deliveries>,
+    /// The last answer and the lag of each member.
+    heard: Mutex<BTreeMap<u64, (Reply, Lag)>>,
     /// When the core last responded to a probe.
     core_seen: Mutex<Duration>,
     /// Notified when an election decision may be due.
@@ -86,6 +103,7 @@ impl Heartbeats {
         timing: Timing,
         hashes: Arc<Hashes>,
         gauge: Arc<Gauge>,
+        deliveries: Arc<Deliveries>,
     ) -> Self {
         let random = Box::new(SystemRandom);
         Self {
@@ -100,6 +118,7 @@ impl Heartbeats {
             comparison: Mutex::default(),
             hashes,
             gauge,
+            deliveries,
             heard: Mutex::default(),
             core_seen: Mutex::new(Duration::ZERO),
             wake: Notify::new(),
@@ -110,9 +129,10 @@ impl Heartbeats {
     /// Sends and counts heartbeats until Raft stops.
     pub(super) async fn run(self: Arc<Self>, mut status: watch::Receiver<RaftStatus>) {
         drop(task::spawn(Arc::clone(&self).watch_core()));
-        // The set aborts the task when this function returns.
-        let mut watching_room = JoinSet::new();
-        watching_room.spawn(watch_room(Arc::clone(&self.gauge)));
+        // The set aborts the tasks when this function returns.
+        let mut watching = JoinSet::new();
+        watching.spawn(Arc::clone(&self).watch_disk());
+        watching.spawn(watch_room(Arc::clone(&self.gauge)));
         let mut ticks = tokio::time::interval(self.timing.heartbeat_interval / 3);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_sent = (0, Duration::ZERO);
@@ -132,6 +152,9 @@ impl Heartbeats {
                 }
                 (self.view(&metrics), metrics.current_term)
             };
+            if !view.leads {
+                self.deliveries.clear();
+            }
             let now = self.now();
             let decision = self.elections.lock().step(now, &view);
             if let Some(decision) = decision {
@@ -149,9 +172,9 @@ impl Heartbeats {
     pub(super) fn heard(&self) -> BTreeMap<MonitorId, Heard> {
         let now = self.now();
         let heard = self.heard.lock();
-        let heard = heard.iter().map(|(id, Reply { sent, applied, room })| {
-            let silent = now.saturating_sub(*sent);
-            (MonitorId(*id), Heard { applied: *applied, silent, room: *room })
+        let heard = heard.iter().map(|(id, (Reply { sent, applied, room }, lag))| {
+            let (silent, behind) = (now.saturating_sub(*sent), lag.behind(*sent));
+            (MonitorId(*id), Heard { applied: *applied, silent, behind, room: *room })
         });
         heard.collect()
     }
@@ -175,6 +198,9 @@ impl Heartbeats {
             }
         }
         let hash = heartbeat.check.and_then(|index| self.hashes.at(index));
+        // The reply has no field for a hung disk, and in an idle cluster no new entry reveals it.
+        // So this member omits its last entry, and the leader sees it as behind.
+        let applied = applied.saturating_sub(self.flushes.test_file_hangs().into());
         Answer::HeartbeatReply { term, applied, hash, room: self.room() }
     }
 
@@ -204,6 +230,11 @@ impl Heartbeats {
         }
     }
 
+    async fn watch_disk(self: Arc<Self>) {
+        let error = probe::until_failure(&self.log, &self.flushes, &self.gauge).await;
+        self.stop(format!("a test file cannot be written beside the Raft log: {error}"));
+    }
+
     async fn carry_out(self: &Arc<Self>, decision: Decision, term: u64, view: &View) {
         match decision {
             Decision::Poll => self.poll(view),
@@ -213,6 +244,7 @@ impl Heartbeats {
                 let why = match view.room {
                     _ if !view.may_lead(self.me) => "it has lost its vote",
                     _ if self.flushes.has_stalled() => "its disk has stalled",
+                    _ if !view.unreached.is_empty() => "its large packets are lost (check the MTU)",
                     DiskRoom::Enough => "no majority of the monitors answers",
                     _ => "its disk is nearly full, or no majority of the monitors answers",
                 };
@@ -283,6 +315,8 @@ impl Heartbeats {
                 {
                     let reply = Reply { sent, applied, room };
                     heartbeats.on_heartbeat_reply(to, (term, theirs), reply, &view, hash).await;
+                } else {
+                    heartbeats.deliveries.reset(to);
                 }
             }));
         }
@@ -304,17 +338,28 @@ impl Heartbeats {
             return;
         }
         self.elections.lock().on_heartbeat_reply(reply.sent, from);
-        self.heard.lock().insert(from, reply);
+        self.record(from, reply, view);
         if let Some(hash) = hash {
             self.comparison.lock().answered(from, hash, view);
         }
     }
 
+    fn record(&self, from: u64, reply: Reply, view: &View) {
+        let mut heard = self.heard.lock();
+        let (last, lag) = heard.entry(from).or_default();
+        lag.record(reply.sent, view.progress.applied, reply.applied);
+        *last = reply;
+    }
+
     /// Stops this member if its state hash differs from the majority's.
     fn obey(&self, majority_hash: StateHash) {
-        let differs = self.hashes.at(majority_hash.index).is_some_and(|mine| mine != majority_hash);
-        if differs && self.fault.borrow().is_none() {
-            let why = hashes::differs(majority_hash.index);
+        if self.hashes.at(majority_hash.index).is_some_and(|mine| mine != majority_hash) {
+            self.stop(hashes::differs(majority_hash.index));
+        }
+    }
+
+    fn stop(&self, why: String) {
+        if self.fault.borrow().is_none() {
             log::error!("this monitor stops: {why}");
             self.fault.send_replace(Some(why));
             let core = self.core.clone();
@@ -342,7 +387,7 @@ impl Heartbeats {
     fn view(&self, metrics: &Metrics) -> View {
         let voters = metrics.membership_config.membership().get_joint_config().clone();
         let (now, heard) = (self.now(), self.heard.lock());
-        let has_room = heard.iter().filter(|(_, reply)| {
+        let has_room = heard.iter().filter(|(_, (reply, _))| {
             reply.room == DiskRoom::Enough && now < reply.sent + self.timing.deaf
         });
         View {
@@ -353,6 +398,12 @@ impl Heartbeats {
             // disk very quickly.
             room: if metrics.state.is_leader() { self.gauge.glance() } else { self.room() },
             roomy: has_room.map(|(id, _)| *id).collect(),
+            unreached: self.deliveries.unreached(),
+            progress: Progress {
+                term: metrics.current_term,
+                applied: metrics.last_applied.map_or(0, |id| id.index),
+                saving_vote: self.flushes.vote.elapsed(),
+            },
         }
     }
 

@@ -16,9 +16,11 @@
 //! (`elections`, `heartbeats`), with a pre-vote, and with leaders that step down when they cannot
 //! reach a majority. Many readers share each ReadIndex round (`confirm`). A member that lags behind
 //! the start of the log is sent the whole state (`snapshot`). A member with a full disk waits for
-//! space (`room`). The members' states are compared continuously (`hashes`). openraft is private to
-//! this module: no other module names its types, and the disk and wire formats are our own
-//! (`types`, `log`, [`peers`](crate::wire::peers)).
+//! space (`room`), and one with a failed disk stops (`probe`).
+//!
+//! The members' states are compared continuously (`hashes`). openraft is private to this module: no
+//! other module names its types, and the disk and wire formats are our own (`types`, `log`,
+//! [`peers`](crate::wire::peers)).
 //!
 //! The caller supplies the [`Transport`] that connects the members, and [`Raft::answer`] handles
 //! their messages.
@@ -28,15 +30,19 @@ mod answer;
 pub(crate) mod audit;
 pub(crate) mod batch;
 mod confirm;
+mod deliveries;
 mod elections;
 mod flushes;
 mod hashes;
 pub(crate) mod heartbeats;
 mod keeper;
+mod lag;
 mod log;
 mod membership;
 mod network;
 pub(crate) mod offline;
+mod patience;
+mod probe;
 mod room;
 mod runtime;
 mod snapshot;
@@ -73,6 +79,7 @@ use tokio::time::Instant;
 pub(crate) use batch::Batcher;
 use confirm::Confirm;
 pub(crate) use confirm::Proof;
+use deliveries::Deliveries;
 use elections::Timing;
 use flushes::Flushes;
 use hashes::Hashes;
@@ -104,10 +111,10 @@ use crate::types::MonitorId;
 type Core = openraft::Raft<TypeConfig, StateMachine>;
 type Metrics = RaftMetrics<TypeConfig>;
 
-/// How long a follower may take to make entries durable, and a voter to answer a `ReadIndex`
-/// request, in milliseconds. (openraft uses its heartbeat interval as the timeout for appends.)
+/// How long a follower may take to answer an append without entries, such as a `ReadIndex` request,
+/// in milliseconds. (openraft uses its heartbeat interval as the timeout for appends.)
 const ANSWER_MS: u64 = 1000;
-/// How long a candidate waits for votes, and how long openraft makes a voter reject candidates
+/// When openraft logs a vote as late, and how long openraft makes a voter reject candidates
 /// after it last heard from a leader, in milliseconds. The second value is shorter than any silence
 /// that triggers an election. It is also the leader's lease: see [`Raft::append_proposal`].
 const VOTE_MS: (u64, u64) = (500, 600);
@@ -283,12 +290,14 @@ impl Raft {
             ended,
         )?;
         let transfers = Arc::new(Transfers::default());
+        let deliveries = Arc::new(Deliveries::default());
         let core = Core::new(
             me,
             Arc::new(core_config()),
             Network {
                 transport: Arc::clone(&transport),
                 transfers: Arc::clone(&transfers),
+                deliveries: Arc::clone(&deliveries),
                 flushes,
             },
             storage.clone(),
@@ -303,6 +312,7 @@ impl Raft {
             tuning.timing,
             hashes,
             gauge,
+            deliveries,
         );
         let heartbeats = Arc::new(heartbeats);
         let inner = Inner {
@@ -328,8 +338,12 @@ impl Raft {
 
     /// Returns true if `dir` contains a log. A member that has lost its log has forgotten its votes
     /// and entries, and must not take part in the group.
-    pub(crate) fn has_log(dir: &Path) -> bool {
-        log::exists(dir)
+    ///
+    /// # Errors
+    ///
+    /// When the directory cannot be read. The log may then still exist.
+    pub(crate) fn has_log(dir: &Path) -> Result<bool, RaftError> {
+        Ok(log::exists(dir)?)
     }
 
     /// Durably creates an empty log in `dir`. From then on, a member that has an ID but no log is

@@ -24,7 +24,9 @@ use openraft::raft::{
 };
 use tokio::time::{Instant, timeout_at};
 
+use super::deliveries::Deliveries;
 use super::flushes::Flushes;
+use super::patience::PATIENCE_MAX;
 use super::snapshot::{self, StateImage, Transfers};
 use super::transport::{Transport, Unreached};
 use super::types::{self, CoreVote, LogId, Peer, Snapshot, TypeConfig};
@@ -36,6 +38,10 @@ type RpcError = RPCError<TypeConfig>;
 type Append = AppendEntriesRequest<TypeConfig>;
 type Reply = Result<AppendResult<TypeConfig>, RpcError>;
 
+/// How long a member may take to receive and write entries, or a chunk of a snapshot. The largest
+/// entry takes 25 s at 1 Mbit/s. Sending it again sooner would only add to the load on a slow link,
+/// and the transport detects a dead member by itself.
+pub(super) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long replication to an unreachable member pauses before it retries.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long an empty append waits for an append with entries to replace it.
@@ -48,6 +54,7 @@ pub(super) struct Network {
     pub(super) transport: Arc<dyn Transport>,
     /// Tracks outgoing snapshot transfers.
     pub(super) transfers: Arc<Transfers>,
+    pub(super) deliveries: Arc<Deliveries>,
     pub(super) flushes: Flushes,
 }
 
@@ -56,6 +63,7 @@ pub(super) struct Network {
 pub(super) struct Route {
     transport: Arc<dyn Transport>,
     transfers: Arc<Transfers>,
+    deliveries: Arc<Deliveries>,
     flushes: Flushes,
     to: MonitorId,
     /// The member's address according to the Raft membership.
@@ -69,6 +77,20 @@ impl Route {
             Answer::Unable(why) => Err(Unreached(format!("monitor {}: {why}", self.to))),
             answer => Ok(answer),
         }
+    }
+
+    /// Sends an append with entries, and records whether it has arrived.
+    async fn deliver(&self, append: Ask) -> Result<Answer, Unreached> {
+        let sent = Instant::now();
+        let answer = self.ask(append, DELIVERY_TIMEOUT).await;
+        // If the connection lasts until the timeout, the member's disk is hung or full. Another
+        // leader could do no better.
+        if answer.is_err() && sent.elapsed() < DELIVERY_TIMEOUT {
+            self.deliveries.failed(self.to.0, sent);
+        } else {
+            self.deliveries.reset(self.to.0);
+        }
+        answer
     }
 
     /// Returns the error for a response that does not match its request.
@@ -85,6 +107,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
         Route {
             transport: Arc::clone(&self.transport),
             transfers: Arc::clone(&self.transfers),
+            deliveries: Arc::clone(&self.deliveries),
             flushes: self.flushes.clone(),
             to: MonitorId(target),
             hint,
@@ -122,7 +145,11 @@ impl RaftNetworkV2<TypeConfig> for Route {
             entries: request.entries.into_iter().map(types::sent_entry).collect(),
             committed: request.leader_commit.map(types::position),
         };
-        match self.ask(ask, option.hard_ttl()).await.map_err(unreachable)? {
+        let answer = match last {
+            Some(_) => self.deliver(ask).await,
+            None => self.ask(ask, option.hard_ttl()).await,
+        };
+        match answer.map_err(unreachable)? {
             Answer::Appended(Appended::Done) => Ok(Ok(last.or(previous))),
             Answer::Appended(Appended::Conflict) => {
                 let log_id = previous.ok_or_else(|| unreachable(self.nonsense()))?;
@@ -138,11 +165,12 @@ impl RaftNetworkV2<TypeConfig> for Route {
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let last = request.last_log_id.map(types::position);
         let ask = Ask::Vote { vote: types::vote(&request.vote), last };
-        match self.ask(ask, option.hard_ttl()).await.map_err(unreachable)? {
+        // openraft counts a late vote for as long as this member is a candidate in that term.
+        match self.ask(ask, PATIENCE_MAX).await.map_err(unreachable)? {
             Answer::Voted { vote, granted, last } => Ok(VoteResponse {
                 vote: types::openraft_vote(vote),
                 vote_granted: granted,

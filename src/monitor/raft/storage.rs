@@ -107,7 +107,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
 
     async fn save_vote(&mut self, vote: &CoreVote) -> io::Result<()> {
         let vote = types::vote(vote);
-        durable(|done| self.log.save_vote(vote, done)).await
+        self.flushes.vote.time(durable(|done| self.log.save_vote(vote, done))).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

@@ -108,7 +108,7 @@ impl Store for DiskStore {
         let number = self.state().number + 1;
         let dir = self.dir.join(state_name(number));
         let failed = |error| io_failed(&dir, &error);
-        if dir.exists() {
+        if dir.try_exists().map_err(failed)? {
             std::fs::remove_dir_all(&dir).map_err(failed)?;
         }
         let tree = Tree::open(dir.clone(), self.small)?;
@@ -146,7 +146,7 @@ fn first_state(dir: &Path) -> Result<u64, StoreError> {
     let mut finished = Vec::new();
     for (number, path) in states(dir).map_err(failed)? {
         // fjall writes its version last.
-        if path.join("version").exists() {
+        if path.join("version").try_exists().map_err(failed)? {
             finished.push(number);
         } else {
             std::fs::remove_dir_all(path).map_err(failed)?;

@@ -81,6 +81,8 @@ const FILL_PAIRS: usize = 1024;
 const HEADROOM_INTERVAL: Duration = Duration::from_secs(1);
 /// fjall blocks writers when one more memtable than this waits to be written.
 const SEALED_MAX: usize = 3;
+/// How often a writer that waits for fjall's worker checks its progress.
+const WORKER_INTERVAL: Duration = Duration::from_millis(10);
 /// A key that is never stored. Removing it is a write that changes nothing.
 const NO_KEY: &[u8] = b"\0not a key";
 
@@ -529,11 +531,23 @@ impl Open {
 
     /// Begins a table, unless the disk is too full for it. Returns whether it did.
     fn begin_table_if_it_fits(&self) -> Result<bool, StoreError> {
+        self.wait_for_worker()?;
         let fits = !self.headroom.is_waiting() && self.has_space_for_table();
         if fits {
             self.begin_table()?;
         }
         Ok(fits)
+    }
+
+    /// Waits until fjall can take another memtable without blocking its writers. They would stay
+    /// blocked forever if its worker then died of an I/O error.
+    fn wait_for_worker(&self) -> Result<(), StoreError> {
+        while self.keyspace.sealed_memtable_count() >= SEALED_MAX && !self.headroom.is_waiting() {
+            // This fails once the worker has died.
+            self.database.persist(PersistMode::Buffer).map_err(failed)?;
+            std::thread::sleep(WORKER_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Whether the memtable can become a table without failing or blocking writers for good.

@@ -283,7 +283,7 @@ async fn report_of_monitor(monitor: &Local, open_store: &OpenStore) -> Result<Re
         }
         lock => lock.map_err(|error| error.to_string())?,
     };
-    if !Raft::has_log(&monitor.home.join("raft")) {
+    if !Raft::has_log(&monitor.home.join("raft")).map_err(|error| error.to_string())? {
         return Err("its log is gone".to_owned());
     }
     let read = || {

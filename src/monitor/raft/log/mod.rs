@@ -99,8 +99,11 @@ pub(crate) enum LogError {
 }
 
 /// Whether there is a log in `dir`.
-pub(super) fn exists(dir: &Path) -> bool {
-    Files::on(disk::at(dir)).list().is_ok_and(|names| names.iter().any(|name| name == vote::NAME))
+pub(super) fn exists(dir: &Path) -> Result<bool, LogError> {
+    match Files::on(disk::at(dir)).list() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        names => Ok(names?.iter().any(|name| name == vote::NAME)),
+    }
 }
 
 /// Durably creates an empty log in `dir`.
@@ -266,6 +269,12 @@ impl Log {
         }
     }
 
+    /// Writes and syncs a block beside the log, on the calling thread. Nothing reads that file.
+    pub(super) fn write_test_file(&self) -> io::Result<()> {
+        self.files.write_at(TEST_FILE, 0, &[0x55; 4096])?;
+        self.files.sync(TEST_FILE)
+    }
+
     /// Makes jobs that wait for free space fail, because the log is about to be closed.
     pub(super) fn stop_waiting(&self) {
         self.is_closing.store(true, Ordering::Relaxed);
@@ -304,6 +313,7 @@ pub(crate) fn find_entry(
     }
 }
 
+const TEST_FILE: &str = "test";
 /// The file name suffix of segments.
 const SEGMENT: &str = ".log";
 

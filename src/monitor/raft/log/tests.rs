@@ -221,6 +221,23 @@ impl Promised {
         assert!(log.vote() == self.vote || log.vote() == self.asked_vote, "seed {seed}: the vote");
     }
 
+    /// Everything recovered is now durable, even if it was never acknowledged.
+    fn adopt(&mut self, log: &Log) {
+        self.acknowledged = log.last().map_or(0, |last| last.index as usize + 1);
+        self.asked.truncate(self.acknowledged);
+        (self.vote, self.asked_vote) = (log.vote(), log.vote());
+        self.purged = log.purged().map(|at| at.index);
+        self.asked_purged = self.purged;
+    }
+
+    /// Removes the newer half of the entries. Returns false if that fails.
+    fn truncate(&mut self, log: &Log) -> bool {
+        let first = self.purged.map_or(0, |purged| purged as usize + 1).midpoint(self.acknowledged);
+        self.acknowledged = first;
+        let done = ask(|done| log.truncate(first as u64, done)).recv().unwrap();
+        done.map(|()| self.asked.truncate(first)).is_ok()
+    }
+
     /// Runs a random operation on the log. Returns false once the power is cut.
     fn step(&mut self, log: &Log, random: &SeededRandom) -> bool {
         match random.below(8) {
@@ -285,13 +302,7 @@ fn acknowledged_entries_survive_a_power_cut_at_any_step() {
         for _ in 0..4 {
             let log = open(&disk).unwrap();
             promised.check(&log, seed);
-            // Everything recovered is now durable, even if it was never acknowledged.
-            promised.acknowledged = log.last().map_or(0, |last| last.index as usize + 1);
-            promised.asked.truncate(promised.acknowledged);
-            promised.vote = log.vote();
-            promised.asked_vote = log.vote();
-            promised.purged = log.purged().map(|at| at.index);
-            promised.asked_purged = promised.purged;
+            promised.adopt(&log);
 
             disk.fail_after(random.below(100));
             while promised.step(&log, random) {}
@@ -301,6 +312,37 @@ fn acknowledged_entries_survive_a_power_cut_at_any_step() {
                 _ => after_power_cut(&disk, random.u64()),
             };
         }
+    }
+}
+
+/// Starts a log three times, and works with it until it fails. Returns false if that takes too few
+/// calls to reach the failing one.
+fn survives_failed_call(seed: u64, call: u64) -> bool {
+    let (random, disk, mut promised) = (SeededRandom::new(seed), new_disk(), Promised::default());
+    disk.fail_call(call);
+    for _ in 0..3 {
+        if let Ok(log) = open(&disk) {
+            // The check reads a copy, so that the failing call is never its own.
+            promised.check(&open(&disk.copy()).unwrap(), seed);
+            promised.adopt(&log);
+            if (0..8).all(|_| promised.step(&log, &random)) && promised.truncate(&log) {
+                promised.append(&log, &random);
+            }
+            log.close();
+        }
+        for healthy in [disk.copy(), after_power_cut(&disk, call)] {
+            let log = open(&healthy).unwrap_or_else(|error| panic!("call {call}: {error}"));
+            promised.check(&log, seed);
+        }
+    }
+    disk.take_failed_call()
+}
+
+#[test]
+fn acknowledged_entries_and_votes_survive_whichever_call_fails() {
+    for seed in 0..2 {
+        let calls = (0..).take_while(|call| survives_failed_call(seed, *call)).count();
+        assert!(calls > 100, "{calls}");
     }
 }
 

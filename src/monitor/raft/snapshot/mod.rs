@@ -26,15 +26,11 @@ pub(crate) use receive::{remove_spool, spooled_bytes};
 pub(super) use send::send;
 use spool::Spool;
 
-use std::time::Duration;
-
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::network::DELIVERY_TIMEOUT;
 use crate::monitor::store::{Incoming, Read, StoreError, prefix_end};
-
-/// A transfer that has made no progress for this long no longer counts as active.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Tracks this member's outgoing snapshot transfers. The entries after a snapshot must be kept
 /// while it is sent, or the receiver would immediately need another snapshot.
@@ -49,7 +45,7 @@ impl Transfers {
 
     /// Returns true if a transfer has made progress recently.
     pub(super) fn are_under_way(&self) -> bool {
-        self.0.lock().is_some_and(|last| last.elapsed() < STALL_TIMEOUT)
+        self.0.lock().is_some_and(|last| last.elapsed() < DELIVERY_TIMEOUT)
     }
 }
 

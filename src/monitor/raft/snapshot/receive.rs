@@ -1,7 +1,7 @@
 //! The receiving side of a snapshot transfer.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver;
@@ -12,17 +12,18 @@ use super::super::Core;
 use super::super::room::Gauge;
 use super::super::state;
 use super::super::types;
+use super::spool::SPOOL;
 use super::{Spool, StateImage};
+use crate::env::disk::{Disk, remove_if_present};
 use crate::env::sometimes;
+use crate::env::system::disk;
 use crate::env::task;
 use crate::types::DiskRoom;
 use crate::wire::peers::{Answer, Chunk, Spooled, StateEnd, Vote};
 
-const SPOOL: &str = "state.spool";
-
 /// Receives snapshots, one at a time.
 pub(in super::super) struct Receiver {
-    path: PathBuf,
+    disk: Arc<dyn Disk>,
     gauge: Arc<Gauge>,
     current: Mutex<Option<Transfer>>,
 }
@@ -42,10 +43,7 @@ enum Progress {
 
 /// Removes the state that an earlier process was receiving in `dir`, if there is one.
 pub(crate) fn remove_spool(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_file(dir.join(SPOOL)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    remove_if_present(&*disk::at(dir), SPOOL)
 }
 
 /// Returns how much of a state has arrived in `dir`, or 0 if no transfer is under way.
@@ -57,7 +55,7 @@ impl Receiver {
     /// Creates a receiver that spools into `dir`, and removes any earlier process's spool file.
     pub(in super::super) fn new(dir: &Path, gauge: Arc<Gauge>) -> io::Result<Self> {
         remove_spool(dir)?;
-        Ok(Self { path: dir.join(SPOOL), gauge, current: Mutex::new(None) })
+        Ok(Self { disk: disk::at(dir), gauge, current: Mutex::new(None) })
     }
 
     /// Handles one chunk, and returns the reply to the sender.
@@ -104,8 +102,8 @@ impl Receiver {
                 return Err("its disk has no space for a whole state".into());
             }
             None if chunk.offset == 0 => {
-                let path = self.path.clone();
-                let spool = blocking(move || Spool::create(&path)).await?;
+                let disk = Arc::clone(&self.disk);
+                let spool = blocking(move || Spool::create(disk)).await?;
                 follow(core, spool, chunk).await?
             }
             None => None,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::super::network::Route;
+use super::super::network::{DELIVERY_TIMEOUT, Route};
 use super::super::state;
 use super::super::transport::Unreached;
 use super::super::types::{self, Snapshot};
@@ -16,8 +16,6 @@ use crate::wire::peers::{Answer, Ask, Chunk, Spooled, StateEnd, Vote};
 
 /// Every chunk except the last holds at least this many bytes.
 const CHUNK_BYTES: usize = 1 << 20;
-/// How long to wait for the reply to one chunk.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times a chunk is sent before the transfer is abandoned.
 const TRIES_MAX: u32 = 5;
 /// The delay between retries, and between checks of whether the snapshot is installed.
@@ -114,7 +112,7 @@ impl Transfer {
     async fn insist(&self, chunk: Chunk) -> Result<Spooled, Unreached> {
         let mut tries = 1;
         loop {
-            match self.route.ask(Ask::Chunk(chunk.clone()), ANSWER_TIMEOUT).await {
+            match self.route.ask(Ask::Chunk(chunk.clone()), DELIVERY_TIMEOUT).await {
                 Ok(Answer::Spooled(spooled)) => return Ok(spooled),
                 Ok(_) => return Err(self.route.nonsense()),
                 Err(error) if tries == TRIES_MAX => return Err(error),

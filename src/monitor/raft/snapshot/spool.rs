@@ -1,13 +1,15 @@
 //! The spool file, which holds the received key-value pairs until they are loaded into the store.
 
-use std::fs::File;
-use std::io::{self, BufReader, Read, Write};
-use std::path::{Path, PathBuf};
+use std::io::{self, BufReader, Read};
+use std::sync::Arc;
 
 use crc_fast::{CrcAlgorithm, Digest};
 
+use crate::env::disk::{Access, Disk, DiskFile};
 use crate::monitor::store::{Incoming, Pair, StoreError};
 
+/// The file's name in the Raft directory.
+pub(super) const SPOOL: &str = "state.spool";
 /// The maximum size of a key or value, in bytes. Records have a far lower limit (one frame's
 /// header).
 const FIELD_MAX: u32 = 8 << 20;
@@ -41,21 +43,21 @@ impl Checksum {
 
 /// A spool file, which is deleted on drop.
 pub(in super::super) struct Spool {
-    path: PathBuf,
-    file: File,
+    disk: Arc<dyn Disk>,
+    file: Arc<dyn DiskFile>,
     written: u64,
     checksum: Checksum,
 }
 
 impl Spool {
-    /// Creates an empty spool, replacing any file at `path`.
-    pub(super) fn create(path: &Path) -> io::Result<Self> {
-        let file = File::create(path)?;
-        Ok(Self { path: path.to_owned(), file, written: 0, checksum: Checksum::new() })
+    /// Creates an empty spool, replacing any earlier one.
+    pub(super) fn create(disk: Arc<dyn Disk>) -> io::Result<Self> {
+        let file = disk.create(SPOOL, Access::Cached)?;
+        Ok(Self { disk, file, written: 0, checksum: Checksum::new() })
     }
 
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all(bytes)?;
+        self.file.write(self.written, bytes)?;
         self.written += bytes.len() as u64;
         self.checksum.update(bytes);
         Ok(())
@@ -73,25 +75,38 @@ impl Spool {
 
     /// Reads the pairs back from the file.
     pub(super) fn pairs(&self) -> Result<Incoming<'_>, StoreError> {
-        let file = File::open(&self.path).map_err(|error| self.failed(&error))?;
-        let mut reader = BufReader::with_capacity(1 << 20, file);
+        let failed = |error| StoreError(format!("{SPOOL}: {error}"));
+        // Only a sync reports a failed writeback, after which reads can return other bytes.
+        self.file.sync().map_err(failed)?;
+        let unread = 0..self.file.length().map_err(failed)?;
+        let mut reader = BufReader::with_capacity(1 << 20, Reader { file: &*self.file, unread });
         let mut left = self.written;
         Ok(Box::new(std::iter::from_fn(move || {
-            (left > 0)
-                .then(|| read_pair(&mut reader, &mut left).map_err(|error| self.failed(&error)))
+            (left > 0).then(|| read_pair(&mut reader, &mut left).map_err(failed))
         })))
-    }
-
-    fn failed(&self, error: &io::Error) -> StoreError {
-        StoreError(format!("{}: {error}", self.path.display()))
     }
 }
 
 impl Drop for Spool {
     fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_file(&self.path) {
-            log::warn!("{} is not removed: {error}", self.path.display());
+        if let Err(error) = self.disk.remove(SPOOL) {
+            log::warn!("{SPOOL} stays until this monitor's next start: {error}");
         }
+    }
+}
+
+/// Reads a file sequentially.
+struct Reader<'a> {
+    file: &'a dyn DiskFile,
+    unread: std::ops::Range<u64>,
+}
+
+impl Read for Reader<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let length = (self.unread.end - self.unread.start).min(into.len() as u64) as usize;
+        into[..length].copy_from_slice(&self.file.read(self.unread.start, length)?);
+        self.unread.start += length as u64;
+        Ok(length)
     }
 }
 

@@ -112,7 +112,7 @@ pub(crate) async fn settle(
     log_dir: &Path,
 ) -> Result<MonitorId, RunError> {
     match (config.id, config.bootstrap) {
-        (Some(id), _) if !Raft::has_log(log_dir) => {
+        (Some(id), _) if !Raft::has_log(log_dir)? => {
             let (name, dir) = (peers.name.clone(), config.dir.clone());
             Err(RunError::DataGone { id, name, dir })
         }
@@ -132,7 +132,7 @@ pub(crate) async fn settle(
                 Some(_) => FOUNDER,
                 None => join(config, peers).await?,
             };
-            if !Raft::has_log(log_dir) {
+            if !Raft::has_log(log_dir)? {
                 Raft::make_log(log_dir)?;
             }
             (config.remember)(Milestone::Member(id)).map_err(RunError::Remember)?;

@@ -1,10 +1,13 @@
 //! The connections from this monitor to its peers that carry Raft's messages.
 //!
-//! Each peer has one connection dedicated to Raft, so a forwarded client request never delays a
+//! Each peer has a connection dedicated to Raft, so a forwarded client request never delays a
 //! heartbeat. A separate task opens the connection, and a caller's timeout does not cancel that
 //! task: each request waits until its own deadline, and later requests find the connection ready. A
 //! connection that has delivered no reply for a while is replaced, because TCP would take seconds
 //! to notice that a partition has healed.
+//!
+//! Large messages use a second connection, because on a slow link they would delay the heartbeats
+//! for seconds. Long silence is normal there, so only the kernel decides when it is dead.
 //!
 //! Peer addresses come from the replicated records of all monitors ([`Links::learn`]). The address
 //! that the group saw when the peer joined is only the initial value.
@@ -34,6 +37,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A connection is closed if requests on it have gone without any reply for this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The largest message that shares the heartbeats' connection. It takes 0.26 s at 1 Mbit/s.
+const SMALL_BYTES_MAX: usize = 32 << 10;
 
 /// The links to all peers. Cheap to clone.
 #[derive(Clone)]
@@ -49,7 +54,7 @@ struct Inner {
     changed: watch::Sender<()>,
     /// The addresses at which peers were seen since their records were written.
     seen: RwLock<BTreeMap<MonitorId, String>>,
-    links: Mutex<BTreeMap<MonitorId, Arc<Link>>>,
+    links: Mutex<BTreeMap<(MonitorId, Lane), Arc<Link>>>,
     /// Why this monitor was expelled from the group, if it was.
     expelled: watch::Sender<Option<Expulsion>>,
 }
@@ -65,7 +70,14 @@ pub(crate) enum Expulsion {
     Refused(String),
 }
 
-/// The state of the connection to one peer.
+/// Selects one of the two connections to a peer, by the size of the message.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    Small,
+    Large,
+}
+
+/// The state of one connection to a peer.
 struct Link(watch::Sender<State>);
 
 #[derive(Clone)]
@@ -113,7 +125,7 @@ impl Links {
     /// Updates the address book from the replicated records of all monitors.
     pub(crate) fn learn(&self, monitors: Vec<(MonitorId, Monitor)>) {
         let monitors: BTreeMap<_, _> = monitors.into_iter().collect();
-        self.0.links.lock().retain(|id, _| {
+        self.0.links.lock().retain(|(id, _), _| {
             monitors.get(id).is_none_or(|monitor| monitor.state != MonitorState::Gone)
         });
         let before = std::mem::replace(&mut *self.0.book.write(), monitors.clone());
@@ -181,7 +193,7 @@ impl Links {
         let asked = async {
             let connection = self.0.open(address, timeout).await?;
             self.at_incarnation(connection.incarnation());
-            call(&connection, request, timeout)
+            call(&connection, encode(request), timeout)
                 .await
                 .map_err(|error| Unreached(format!("{address}: {error}")))?
         };
@@ -223,15 +235,17 @@ impl Inner {
         timeout: Duration,
     ) -> Result<Answer, Unreached> {
         let from = *self.me.get().ok_or_else(|| Unreached("not a member yet".into()))?;
+        let request = encode(&Request::Raft { from, to, ask });
+        let lane = if request.len() > SMALL_BYTES_MAX { Lane::Large } else { Lane::Small };
         let link = Arc::clone(
             self.links
                 .lock()
-                .entry(to)
+                .entry((to, lane))
                 .or_insert_with(|| Arc::new(Link(watch::Sender::new(State::Idle)))),
         );
         let up = self.connected(&link, address).await?;
         up.unanswered.lock().get_or_insert_with(Instant::now);
-        let response = call(&up.connection, &Request::Raft { from, to, ask }, timeout).await;
+        let response = call(&up.connection, request, timeout).await;
         match response {
             Ok(response) => {
                 *up.unanswered.lock() = None;
@@ -246,7 +260,8 @@ impl Inner {
                 }
             }
             Err(error) => {
-                if up.unanswered.lock().is_some_and(|since| since.elapsed() >= SILENCE_TIMEOUT) {
+                let silence = up.unanswered.lock().map(|since| since.elapsed());
+                if lane == Lane::Small && silence >= Some(SILENCE_TIMEOUT) {
                     up.connection.close();
                 }
                 Err(Unreached(format!("{address}: {error}")))
@@ -312,9 +327,9 @@ impl Inner {
 
 async fn call(
     connection: &Connection,
-    request: &Request,
+    request: Vec<u8>,
     timeout: Duration,
 ) -> Result<Result<Response, Unreached>, CallError> {
-    let (answer, _) = connection.call(encode(request), Vec::new(), timeout).await?;
+    let (answer, _) = connection.call(request, Vec::new(), timeout).await?;
     Ok(decode(&answer).map_err(|error| Unreached(error.to_string())))
 }

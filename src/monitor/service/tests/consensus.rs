@@ -20,7 +20,7 @@ const ENOUGH: u64 = 1 << 39;
 const RESERVE: u64 = 100 << 20;
 const FULL: u64 = 1 << 20;
 
-fn padded_event(number: u64, padding: usize) -> Action {
+pub(super) fn padded_event(number: u64, padding: usize) -> Action {
     let (subject, text) = (number.to_string(), "x".repeat(padding));
     Action::AddEvent { kind: EventKind::KeyGiven, subject, text }
 }
@@ -31,7 +31,7 @@ fn event(number: u64) -> Action {
 
 impl Monitors {
     /// Writes an event through the leader, which is one of these monitors.
-    async fn write_among(&self, candidates: &[usize], action: Action) {
+    pub(super) async fn write_among(&self, candidates: &[usize], action: Action) {
         let leader = &self.running[self.leader_among(candidates).await];
         assert_ne!(leader.submit(action).await.unwrap(), Outcome::Superseded);
     }
@@ -65,7 +65,7 @@ impl Monitors {
         until("the leader knows", || heard().is_some_and(|heard| heard.room == room)).await;
     }
 
-    fn log_segments(&self, at: usize) -> Vec<String> {
+    pub(super) fn log_segments(&self, at: usize) -> Vec<String> {
         let files = self.cluster.hosts[at].log_disk().files().into_iter();
         files.filter(|name| name.ends_with(".log")).collect()
     }

@@ -25,6 +25,7 @@ mod losses;
 mod membership;
 mod metered;
 mod owners;
+mod partial_failures;
 mod restored;
 mod size;
 mod tickets;
@@ -37,7 +38,7 @@ use crate::env::clock::{Clock, SystemClock};
 use crate::env::fixtures::issue;
 use crate::env::random::{Random, SystemRandom};
 use crate::env::sim::run::simulate;
-use crate::env::system::rpc::Connection;
+use crate::env::system::rpc::{Connection, serve_echo};
 use crate::env::task;
 use crate::types::timing::{LEASE, RECALL_TIMEOUT, SESSION_TIMEOUT};
 use crate::types::{ClusterId, DiskRoom, Incarnation, MonitorId, Width};
@@ -45,7 +46,7 @@ use crate::types::{
     Codec, DataVersion, Epoch, Errno, FileKind, Ino, Program, ServerId, SessionId, ShardHash,
     ShardPlace, Slot, SlotSeq, StripeId, StripePiece, StripeRecord, Timestamp,
 };
-use crate::wire::admin;
+use crate::wire::{admin, shards};
 use crate::wire::leases::{Aftermath, GiveBack};
 use crate::wire::metadata::{Attach, ClientInfo, Notice, Renew, Request, Response};
 use crate::wire::mutations::{
@@ -317,7 +318,11 @@ async fn servers(cluster: &Cluster, at: &Running) -> Vec<(Peer, ServerId, Epoch)
 /// Registers a server in a failure domain of its own.
 async fn server(cluster: &Cluster, at: &Running, name: &str) -> (Peer, ServerId, Epoch) {
     let peer = Peer::connect(cluster, at, Role::Server, name).await;
-    let register = register(name, Witnessed::default());
+    let starting = encode(&shards::Response::Refused(shards::Refusal::NoLeader));
+    let credentials = cluster.credentials(Role::Server, name);
+    let (address, serving) = serve_echo("127.0.0.1:0", credentials, starting).unwrap();
+    task::spawn(async { serving.await.unwrap() });
+    let register = Register { address: address.to_string(), ..register(name, Witnessed::default()) };
     let Response::Registered(done) = peer.call(&Request::Register(register)).await else {
         panic!("not registered");
     };

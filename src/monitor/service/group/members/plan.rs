@@ -33,7 +33,7 @@ pub(crate) enum Step {
 }
 
 /// Returns the next step, if any. `me` is the leader, and `wish` is the desired membership from the
-/// records. A member that has not answered for the duration `silent` counts as unhealthy.
+/// records. A member is unhealthy if it is far behind, or has not answered for `silent`.
 pub(crate) fn next(
     me: MonitorId,
     wish: &BTreeMap<MonitorId, MonitorState>,
@@ -81,7 +81,8 @@ impl Plan<'_> {
     }
 
     fn answers(&self, id: MonitorId) -> bool {
-        id == self.me || self.group.heard.get(&id).is_some_and(|heard| heard.silent < self.silent)
+        let heard = self.group.heard.get(&id);
+        id == self.me || heard.is_some_and(|heard| heard.silent < self.silent && !heard.is_behind())
     }
 
     fn is_healthy(&self, voters: &BTreeSet<MonitorId>) -> bool {
@@ -132,7 +133,12 @@ mod tests {
 
     /// Builds a group in which the members in `answer` respond and have caught up.
     fn group(voters: &[u64], learners: &[u64], answer: &[u64]) -> Group {
-        let heard = Heard { applied: 5, silent: Duration::ZERO, room: DiskRoom::Enough };
+        let heard = Heard {
+            applied: 5,
+            behind: Duration::ZERO,
+            silent: Duration::ZERO,
+            room: DiskRoom::Enough,
+        };
         Group {
             voters: vec![ids(voters)],
             learners: ids(learners),
@@ -158,6 +164,14 @@ mod tests {
         let all = Some(Step::SetVoters(ids(&[1, 2, 3])));
         assert_eq!(step(&three, &group(&[1], &[2, 3], &[2, 3])), all);
         assert_eq!(step(&three, &group(&[1, 2, 3], &[], &[2])), None, "one may be away");
+    }
+
+    #[test]
+    fn a_monitor_that_is_far_behind_does_not_become_the_only_voter() {
+        let mut now = group(&[1, 2, 3], &[], &[2, 3]);
+        now.heard.get_mut(&MonitorId(2)).unwrap().behind = Duration::from_secs(15);
+        let wished = [(1, Leaving), (2, Member), (3, Member)];
+        assert_eq!(step(&wished, &now), Some(Step::SetVoters(ids(&[3]))));
     }
 
     #[test]
