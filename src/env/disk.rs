@@ -20,6 +20,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -64,6 +65,11 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Returns the disk's capacity and free space.
     fn space(&self) -> io::Result<DiskSpace>;
+
+    /// Returns how many more files can be created, or `None` if the filesystem has no such limit.
+    fn free_inodes(&self) -> io::Result<Option<u64>> {
+        Ok(None)
+    }
 }
 
 /// An open file. It stays usable when its name is changed or removed.
@@ -81,6 +87,12 @@ pub trait DiskFile: Send + Sync {
     /// Returns `UnexpectedEof` if the file is too short, and otherwise the operating system's
     /// error.
     fn read(&self, offset: u64, length: usize) -> io::Result<Bytes>;
+
+    /// Like [`Self::read`], but [`Access::Direct`] applies even to a single block. The page cache
+    /// keeps serving the data of a dead disk, so only this call shows that the disk works.
+    fn read_uncached(&self, offset: u64, length: usize) -> io::Result<Bytes> {
+        self.read(offset, length)
+    }
 
     /// Like [`Self::read`], but returns `None` unless the bytes are in memory. This is the only
     /// call that does not block.
@@ -144,15 +156,18 @@ pub(crate) fn is_damage(error: &io::Error) -> bool {
 
 /// How often [`retry_read`] tries a read.
 pub(crate) const READ_ATTEMPTS: u64 = 3;
+/// The pause between two attempts. (Tests make thousands.)
+const READ_PAUSE: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 250 });
 
 /// Repeats a read that reports [damage](is_damage), because a single error may come from the cable
 /// or the controller. Use this before giving up on data that would then be replaced.
-pub(crate) fn retry_read<T>(read: impl Fn() -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn retry_read<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     for _ in 1..READ_ATTEMPTS {
         match read() {
             Err(error) if is_damage(&error) => log::warn!("a read failed, trying again: {error}"),
             outcome => return outcome,
         }
+        std::thread::sleep(READ_PAUSE);
     }
     read()
 }
@@ -160,6 +175,22 @@ pub(crate) fn retry_read<T>(read: impl Fn() -> io::Result<T>) -> io::Result<T> {
 /// Returns true if a call failed only because the disk or a quota is full.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Returns true if a call failed for lack of space, memory or descriptors, none of which is the
+/// disk's fault.
+pub(crate) fn is_shortage(error: &io::Error) -> bool {
+    use libc::{EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM};
+    is_full(error)
+        || matches!(error.raw_os_error(), Some(EAGAIN | EMFILE | ENFILE | ENOBUFS | ENOMEM))
+}
+
+/// Removes a file. A missing file counts as removed.
+pub(crate) fn remove_if_present(disk: &dyn Disk, path: &str) -> io::Result<()> {
+    match disk.remove(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 /// Returns true if the filesystem has become read-only, which happens when its disk fails. EBADF
@@ -208,5 +239,19 @@ impl DiskSpace {
     /// deletions. Other processes that share the disk leave this much free.
     pub fn monitors_bytes(self) -> u64 {
         (self.total_bytes / MONITORS_SHARE).min(MONITORS_BYTES_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn retries_outlast_a_short_burst_of_errors() {
+        let ends = Instant::now() + READ_PAUSE;
+        let error = || io::Error::from_raw_os_error(libc::EIO);
+        retry_read(|| if Instant::now() < ends { Err(error()) } else { Ok(()) }).unwrap();
     }
 }

@@ -1,21 +1,25 @@
 //! The task that keeps the server registered: sends the calls that [`super::membership`] decides on
 //! to the current leader.
+//!
+//! It uses the disk only through [`Errands`], because a slow disk must not delay heartbeats.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::errands::Errands;
 use super::membership::{Member, Membership, Step};
 use super::reaper::Reaper;
 use super::rebuilder::Rebuilder;
 use super::scanner::Scanning;
 use super::shared::Shared;
-use super::store::Identity;
-use super::witness::{self, Witness};
+use super::store::{DiskState, Identity};
+use super::witness::Witness;
+use crate::env::sometimes;
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::rpc::ConnectError;
-use crate::env::{sometimes, task};
 use crate::types::level::{DESCRIPTION_LEVEL, FAST_LEVEL};
 use crate::types::{OpSeq, Program, ServerId};
 use crate::wire::lending::Lending;
@@ -34,6 +38,10 @@ const STATE_WRITE_INTERVAL: Duration = Duration::from_secs(10);
 /// The identity file is rewritten at least this often, to detect an unwritable disk before a put
 /// needs it.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval for a failing disk. One quick write can withdraw that verdict.
+const FAILING_DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a server that stops waits for its notes to be written.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why a server cannot join the cluster.
 #[derive(Debug, thiserror::Error)]
@@ -78,6 +86,21 @@ pub(super) struct MemberTask {
     pub(super) reaper: Reaper,
     pub(super) rebuilder: Rebuilder,
     pub(super) scanning: watch::Receiver<Option<Scanning>>,
+    pub(super) gauge: Gauge,
+}
+
+/// Measures the disk's usage, and remembers the latest result.
+#[derive(Default)]
+pub(super) struct Gauge {
+    errands: Errands,
+    latest: Arc<Mutex<Option<Usage>>>,
+}
+
+/// The latest attempts to write the notes.
+#[derive(Default)]
+struct Noted {
+    identity_at: Option<Duration>,
+    witness: Witness,
 }
 
 /// The connections to the monitors.
@@ -116,11 +139,14 @@ impl MemberTask {
         complain_about(true, membership.deletes());
         let mut link = Link { monitors, is_complaining: false, described: None };
         let mut ready = Some(ready);
-        let (mut noted_at, mut settling, mut had_stalled) = (None, None, false);
+        let (mut noted, mut settling, mut had_stalled) = (Noted::default(), None, false);
         let mut recoveries = self.shared.credentials.watch_recovery();
-        self.follow(&mut membership).await;
+        self.follow(&mut membership);
         loop {
             membership.report_reaped(self.reaper.take_deleted());
+            if membership.are_losses_acknowledged() {
+                self.shared.unlisted.lock().recovered(self.shared.store.take_recovered());
+            }
             membership.report_lost(self.shared.store.take_lost());
             let (restored, unrestored) = self.rebuilder.take_done();
             membership.report_rebuilds(restored, unrestored);
@@ -132,6 +158,7 @@ impl MemberTask {
                     "the scan has made no progress for a minute, so this server counts as down until it does: check the disk"
                 );
             }
+            membership.set_disk_dead(self.shared.disk_state() == DiskState::Dead);
             membership.list_if_idle(now, || self.shared.unlisted.lock().due(now));
             let step = membership.next(now);
             let done = tokio::select! {
@@ -141,7 +168,7 @@ impl MemberTask {
                 done = self.step(step, &mut membership, &mut link) => Some(done),
             };
             let Some(done) = done else {
-                self.follow(&mut membership).await;
+                self.follow(&mut membership);
                 continue;
             };
             match done {
@@ -161,28 +188,35 @@ impl MemberTask {
             }
             *self.shared.standing.write() = standing;
             if let Some(standing) = standing {
-                let now = self.shared.clock.monotonic();
-                self.testify(|witness| {
-                    witness.hear(&mut settling, membership.seen(), standing.heard);
-                })
-                .await;
-                let rested = noted_at.map(|noted| now - noted);
-                if self.note(&membership, standing.member, &link, rested).await {
-                    noted_at = Some(now);
-                }
+                self.shared.witness.lock().hear(&mut settling, membership.seen(), standing.heard);
+                self.note(&membership, standing.member, &link, &mut noted).await;
             }
         }
-        if let Some(standing) = membership.standing() {
-            if self.says_goodbye {
-                say_goodbye(&link, standing.member).await;
-            }
-            self.note(&membership, standing.member, &link, None).await;
-        }
+        self.leave(&membership, &link).await;
         Ok(())
     }
 
+    /// Says goodbye and saves the notes. A server with a dead disk does neither, because the
+    /// monitors must not wait for its return.
+    async fn leave(&self, membership: &Membership, link: &Link) {
+        let standing =
+            membership.standing().filter(|_| self.shared.disk_state() != DiskState::Dead);
+        let Some(standing) = standing else { return };
+        if self.says_goodbye {
+            say_goodbye(link, standing.member).await;
+        }
+        let saving = async {
+            self.shared.notes.finish().await;
+            self.note(membership, standing.member, link, &mut Noted::default()).await;
+            self.shared.notes.finish().await;
+        };
+        if tokio::time::timeout(STOP_TIMEOUT, saving).await.is_err() {
+            log::warn!("the server's identity was not saved in time; check the disk");
+        }
+    }
+
     /// Switches to the recovered monitors if this server has recorded a recovery.
-    async fn follow(&self, membership: &mut Membership) {
+    fn follow(&self, membership: &mut Membership) {
         let Some((notice, _)) = self.shared.followed() else { return };
         *self.shared.standing.write() = None;
         self.shared.admission.reset();
@@ -191,25 +225,9 @@ impl MemberTask {
         let store = &self.shared.store;
         if membership.seen() == OpSeq(0) && store.scan_stage().is_none() && store.count() == 0 {
             // A new server has nothing from before the recovery.
-            self.testify(|witness| witness.released = notice.incarnation).await;
+            self.shared.witness.lock().released = notice.incarnation;
         }
         membership.follow(&notice, self.shared.witness.lock().released != notice.incarnation);
-    }
-
-    /// Changes the witness note, and writes it if it differs. A failure is only logged, because a
-    /// server with a full disk must go on deleting.
-    async fn testify(&self, change: impl FnOnce(&mut Witness)) {
-        let text = {
-            let mut witness = self.shared.witness.lock();
-            let before = *witness;
-            change(&mut witness);
-            (*witness != before).then(|| witness.text())
-        };
-        let (Some(text), shared) = (text, Arc::clone(&self.shared)) else { return };
-        let writing = task::blocking(move || shared.store.write_note(witness::PATH, &text));
-        if let Err(error) = writing.await.map_err(std::io::Error::other).flatten() {
-            log::warn!("the file {} cannot be written: {error}", witness::PATH);
-        }
     }
 
     /// Sends this server's description, unless the monitors have it.
@@ -367,7 +385,9 @@ impl MemberTask {
             Response::HeartbeatReply(answer) => answer,
             Response::DeletionOrders(answer, ordered) => {
                 if membership.deletes() && !membership.is_scanning() {
-                    self.testify(|witness| witness.obeyed = witness.obeyed.max(ordered)).await;
+                    // The reaper writes the note before it deletes.
+                    let mut witness = self.shared.witness.lock();
+                    witness.obeyed = witness.obeyed.max(ordered);
                 }
                 answer
             }
@@ -384,7 +404,7 @@ impl MemberTask {
         let spared = self.shared.followed().filter(|_| membership.spares());
         let garbage = membership.heartbeat_answered(sent, self.shared.clock.monotonic(), answer);
         if let Some((notice, _)) = spared.filter(|_| !membership.spares()) {
-            self.testify(|witness| witness.released = notice.incarnation).await;
+            self.shared.witness.lock().released = notice.incarnation;
         }
         complain_about(was, membership.deletes());
         self.reaper.delete(garbage);
@@ -423,21 +443,29 @@ impl MemberTask {
         Ok(())
     }
 
+    /// Returns the present usage, or an earlier one if the disk is slow or fails.
     async fn usage(&self) -> Result<Usage, CallFailure> {
-        let shared = Arc::clone(&self.shared);
-        let asked = task::blocking(move || shared.store.usage((shared.sharers)())).await;
-        asked.map_err(std::io::Error::other).flatten().map_err(|error| {
-            CallFailure::Later(format!("the disk does not report its free space: {error}"))
-        })
+        let (shared, latest) = (Arc::clone(&self.shared), Arc::clone(&self.gauge.latest));
+        let measure = move || match shared.store.usage((shared.sharers)()) {
+            Ok(usage) => *latest.lock() = Some(usage),
+            Err(error) => log::warn!("the free space is unknown; check the disk: {error}"),
+        };
+        self.gauge.errands.try_run(measure).await;
+        let latest = *self.gauge.latest.lock();
+        latest.ok_or_else(|| CallFailure::Later("the disk does not report its free space".into()))
     }
 
     async fn trouble(&self) -> Option<String> {
         if let Some(scan) = *self.scanning.borrow() {
             return Some(scan.progress.to_trouble());
         }
+        if self.shared.verdict.lock().is_stalled {
+            return Some("writes do not finish".to_owned());
+        }
+        self.shared.store.last_trouble()?;
         let shared = Arc::clone(&self.shared);
-        let asked = task::blocking(move || shared.store.trouble()).await;
-        asked.unwrap_or_else(|panic| Some(panic.to_string()))
+        self.shared.notes.try_run(move || drop(shared.store.trouble())).await;
+        self.shared.store.last_trouble()
     }
 
     /// Sends a request to the current leader.
@@ -464,16 +492,9 @@ impl MemberTask {
         membership.failed(self.shared.clock.monotonic());
     }
 
-    /// Saves the identity file, which the server needs after a restart. Important changes are saved
-    /// at once, and the metadata state only periodically. `rested` is the time since the last
-    /// write. Returns true if this call attempted a write.
-    async fn note(
-        &self,
-        membership: &Membership,
-        member: Member,
-        link: &Link,
-        rested: Option<Duration>,
-    ) -> bool {
+    /// Saves the witness note and the identity file, which the server needs after a restart.
+    /// Important changes are saved at once, and the metadata state only periodically.
+    async fn note(&self, membership: &Membership, member: Member, link: &Link, noted: &mut Noted) {
         let identity = self.shared.store.identity();
         let now = Identity {
             server: Some(member.server),
@@ -484,20 +505,25 @@ impl MemberTask {
             ..identity
         };
         let of_state = Identity { state: now.state, ..identity };
-        let pause = match now {
-            _ if now == identity => DISK_CHECK_INTERVAL,
-            _ if now == of_state => STATE_WRITE_INTERVAL,
-            _ => Duration::ZERO,
+        let pause = match self.shared.disk_state() {
+            DiskState::Dead => return,
+            _ if now != of_state => Duration::ZERO,
+            DiskState::Failing => FAILING_DISK_CHECK_INTERVAL,
+            DiskState::Working if now == identity => DISK_CHECK_INTERVAL,
+            DiskState::Working => STATE_WRITE_INTERVAL,
         };
-        if rested.is_some_and(|rested| rested < pause) {
-            return false;
-        }
+        let (time, witness) = (self.shared.clock.monotonic(), *self.shared.witness.lock());
+        let is_due = noted.identity_at.is_none_or(|at| time - at >= pause);
         let shared = Arc::clone(&self.shared);
-        let writing = task::blocking(move || shared.store.set_identity(now));
-        if let Err(error) = writing.await.map_err(std::io::Error::other).flatten() {
-            log::error!("the server's identity cannot be written: {error}");
+        let write = move || {
+            shared.save_witness();
+            if is_due && let Err(error) = shared.store.set_identity(now) {
+                log::error!("the server's identity cannot be written; check the disk: {error}");
+            }
+        };
+        if (is_due || witness != noted.witness) && self.shared.notes.try_run(write).await {
+            *noted = Noted { identity_at: is_due.then_some(time).or(noted.identity_at), witness };
         }
-        true
     }
 }
 

@@ -10,10 +10,12 @@
 //!   trait. `scanner` finds them after a start, while the server already serves reads.
 //! * [`membership`] is the pure logic that decides what to send to the monitors and when, and
 //!   `member` sends it. `unlisted` tracks the new shards that the server has not listed yet.
+//! * `drive` reports the drive's model and serial number.
 //! * `service` answers calls on thread pools (`workers`), for callers that have tickets
 //!   (`admission`). Its `scheduler` lets small puts overtake large ones.
 //! * `reaper` deletes shards in the background, and `scrub` looks for shards that the disk has
 //!   lost.
+//! * `watchdog` notices a failing or dead disk, and `errands` keeps heartbeats from waiting for it.
 //! * `rebuilder` rebuilds missing shards for the monitors, from the shards on other servers
 //!   (`sources`).
 //! * `throttle` slows such background work down while clients are being `served`.
@@ -23,6 +25,8 @@
 
 mod admission;
 pub(crate) mod backup;
+mod drive;
+mod errands;
 mod inspect;
 mod member;
 mod membership;
@@ -43,6 +47,7 @@ mod tests;
 mod throttle;
 mod unlisted;
 mod unsent;
+mod watchdog;
 mod witness;
 mod workers;
 

@@ -73,10 +73,14 @@ impl Reaper {
 
 /// Deletes one batch. Returns how long to pause afterwards, or `None` if nothing is queued.
 fn delete_batch(state: &Mutex<State>, shared: &Shared) -> Option<Duration> {
-    let batch: Vec<ShardId> = state.lock().queued.iter().take(BATCH_SHARDS).copied().collect();
+    let mut batch: Vec<ShardId> = state.lock().queued.iter().take(BATCH_SHARDS).copied().collect();
     if batch.is_empty() {
         return None;
     }
+    // A recovery must be able to tell which states have lost shards. The write may take long, and
+    // the orders may be cancelled meanwhile.
+    shared.save_witness();
+    batch.retain(|id| state.lock().queued.contains(id));
     if shared.is_held() {
         // The orders may come from a state that the monitors have lost. Valid ones are sent again.
         state.lock().queued.clear();

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::backup::{self, reporter::Reporter};
+use super::drive;
 use super::member::{self, MemberTask};
 use super::reaper::Reaper;
 use super::rebuilder::Rebuilder;
@@ -18,9 +19,10 @@ use super::scanner::Scanner;
 use super::scrub::Scrubber;
 use super::service::Service;
 use super::shared::{Shared, Sharers};
-use super::store::{Limits, OpenError, Scan, Store};
+use super::store::{DiskState, Limits, OpenError, Scan, Store};
 use super::throttle::Throttle;
-use super::witness::Witness;
+use super::watchdog;
+use super::witness::WitnessFile;
 use crate::crypto::Credentials;
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::random::{Random, SystemRandom};
@@ -32,7 +34,7 @@ use crate::env::system::rpc::{BindError, Listener};
 use crate::env::system::{Node, node, raise_descriptor_limit};
 use crate::env::task;
 use crate::types::ServerId;
-use crate::wire::servers::Description;
+use crate::wire::servers::{Description, Drive};
 
 pub(crate) use super::member::JoinError;
 
@@ -62,6 +64,7 @@ pub(crate) struct Config {
     pub says_goodbye: bool,
     /// Details of the server's disk and node.
     pub description: Description,
+    pub drive: Drive,
 }
 
 /// The reason why a server failed.
@@ -103,10 +106,14 @@ pub(crate) async fn run(
     let turns = Turns::on_filesystem_of(&config.dir)?;
     let throttle = Throttle::new(Arc::clone(&clock), config.rebuild_share, Some(turns));
     let ((store, scan), disk) = (open_store(&config).await?, disk::at(&config.dir));
+    let witness_file = WitnessFile::read(&*disk)?;
     let shared = Arc::new(Shared {
         store,
         credentials: config.credentials.clone(),
-        witness: Mutex::new(Witness::read(&*disk)?),
+        witness: Mutex::new(witness_file.saved),
+        witness_file: Mutex::new(witness_file),
+        notes: Default::default(),
+        verdict: Mutex::default(),
         set_aside: Mutex::default(),
         reporter: Reporter::new(disk, config.credentials.identity().cluster),
         clock,
@@ -138,11 +145,13 @@ pub(crate) async fn run(
         reaper: Reaper::start(Arc::clone(&shared))?,
         rebuilder: Rebuilder::start(Arc::clone(&shared), config.credentials.clone()),
         scanning: scanner.scanning.clone(),
-        shared,
+        gauge: Default::default(),
+        shared: Arc::clone(&shared),
     };
     let incarnation = task.shared.store.identity().incarnation;
     let serving = listener.serve(config.credentials, incarnation, service, shutdown.clone());
-    let joined = stay_member(task, renewal, |server| ready(address, server), shutdown);
+    let joined =
+        stay_member(task, renewal, config.drive, |server| ready(address, server), shutdown);
     // The listener stops by itself at shutdown. If the membership fails, serving must stop too.
     tokio::pin!(serving, joined);
     tokio::select! {
@@ -154,11 +163,14 @@ pub(crate) async fn run(
             ended?;
             serving.await?;
         }
+        never = watchdog::watch(Arc::clone(&shared)) => match never {},
         error = scanner.failure() => {
             return Err(RunError::Store { dir: config.dir, error: error.into() });
         }
     }
-    scanner.stop().await;
+    if shared.disk_state() != DiskState::Dead {
+        scanner.stop().await;
+    }
     Ok(())
 }
 
@@ -166,6 +178,7 @@ pub(crate) async fn run(
 async fn stay_member(
     task: MemberTask,
     renewal: Renewal,
+    drive: Drive,
     ready: impl FnOnce(ServerId) + Send,
     mut shutdown: watch::Receiver<bool>,
 ) -> Result<(), JoinError> {
@@ -181,11 +194,12 @@ async fn stay_member(
     let links = Arc::new(links);
     let disk = disk::at(Path::new(&task.register.dir));
     let backup = backup::keep(disk, Arc::clone(&task.shared), Arc::clone(&links));
-    let known = Arc::clone(&links);
+    let (known, shared) = (Arc::clone(&links), Arc::clone(&task.shared));
     tokio::select! {
         ended = task.run(links, ready, shutdown) => ended,
         () = renewal.keep(|| known.addresses()) => Ok(()),
         () = backup => Ok(()),
+        () = drive::report_until_removed(drive, &shared, &known) => Err(JoinError::Removed),
     }
 }
 

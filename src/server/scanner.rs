@@ -3,6 +3,9 @@
 //!
 //! One thread does both, so the cache is never written twice at once. The thread publishes the
 //! scan's progress, which [`member`](super::member) sends with each heartbeat.
+//!
+//! On a dead disk, the scan would quickly declare every shard lost. So after a step with errors,
+//! the scanner probes the disk, and waits while it is dead.
 
 use std::io;
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
 use super::shared::Shared;
-use super::store::Scan;
+use super::store::{DiskState, Scan};
 use crate::env::knob;
 use crate::env::worker::{self, Event, Next, Queue};
 use crate::wire::scan::{ScanProgress, ScanStage};
@@ -24,6 +27,10 @@ const HEAD_START: Duration = Duration::from_secs(3);
 /// monitors may be down, and then the time is better spent on the scan.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long each step waits for a dead disk. The wait must end, because the disk may only seem dead
+/// until the scan has found a readable shard.
+const DEAD_DISK_TIMEOUT: Duration = Duration::from_secs(30);
+const DEAD_DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two saves of the cache. New damage must be saved within a minute.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a server that stops waits for its cache to be saved.
@@ -55,6 +62,7 @@ impl Scanner {
         let (mut report, interval) = (Some(report), knob(SAVE_INTERVAL, Duration::from_secs(2)));
         let mut yields_until = Some(checked_at + HEAD_START + REGISTRATION_TIMEOUT);
         let at_once = Next::JobOrAfter(Duration::ZERO);
+        let mut probed_errors = 0;
         let step = move |event: Event<oneshot::Sender<()>>, _: &_| {
             match event {
                 Event::Timeout => {}
@@ -70,6 +78,11 @@ impl Scanner {
             if yields_until.is_some() && shared.store.scan_stage() > Some(ScanStage::Directories) {
                 return Next::JobOrAfter(REGISTRATION_POLL_INTERVAL);
             }
+            let (errors, scanning) = (shared.store.activity().errors, *publisher.borrow());
+            if errors != probed_errors && scanning.is_some_and(|it| it.waits_for_disk(&shared)) {
+                return Next::JobOrAfter(DEAD_DISK_POLL_INTERVAL);
+            }
+            probed_errors = errors;
             if let Some(rest) = scan.take() {
                 match rest.step(&shared.store) {
                     Ok(rest) => scan = rest,
@@ -119,6 +132,11 @@ impl Scanner {
 }
 
 impl Scanning {
+    fn waits_for_disk(&self, shared: &Shared) -> bool {
+        shared.clock.monotonic() < self.advanced_at + DEAD_DISK_TIMEOUT
+            && shared.store.probe(true) == DiskState::Dead
+    }
+
     /// Returns the state at this position. The time left is estimated from the stage's pace so far.
     fn at(
         (stage, done, total): (ScanStage, u64, u64),

@@ -11,6 +11,7 @@ use super::metrics;
 use super::scheduler::Scheduler;
 use super::served::Call;
 use super::shared::Shared;
+use super::store::DiskState;
 use super::unsent::{Unsent, hold};
 use super::workers::{Panicked, Workers};
 use crate::crypto::{Identity, Role};
@@ -126,14 +127,25 @@ impl Service {
                     answer.unwrap_or_else(|error| recovery::Response::Unable(error.to_string())),
                 )
             }
-            Request::Ping => {
-                // A client avoids a server that has refused a put until it answers a ping.
-                let standing = self.shared.standing.read().filter(|it| !it.is_scanning);
-                let member = standing.ok_or(Refusal::NoLeader)?.member;
-                Response::Alive { server: member.server, epoch: member.epoch }
+            Request::Ping if asker.identity.role == Role::Monitor && !payload.is_empty() => {
+                // This is a monitor's check. The echo shows that large packets pass both ways.
+                return match self.shared.disk_state() {
+                    DiskState::Working => {
+                        Ok((self.ping().unwrap_or_else(Response::Refused), payload))
+                    }
+                    DiskState::Failing | DiskState::Dead => Err(Refusal::Disk),
+                };
             }
+            Request::Ping => self.ping()?,
         };
         Ok((response, Bytes::new()))
+    }
+
+    fn ping(&self) -> Result<Response, Refusal> {
+        // A client avoids a server that has refused a put until it answers a ping.
+        let standing = self.shared.standing.read().filter(|it| !it.is_scanning);
+        let member = standing.ok_or(Refusal::NoLeader)?.member;
+        Ok(Response::Alive { server: member.server, epoch: member.epoch })
     }
 
     /// Counts a call as client activity until the guard is dropped. Calls without a session do not
@@ -309,6 +321,9 @@ mod tests {
             )
             .unwrap(),
             witness: Mutex::default(),
+            witness_file: Mutex::default(),
+            notes: Default::default(),
+            verdict: Mutex::default(),
             set_aside: Mutex::default(),
             throttle: Arc::new(Throttle::new(Arc::clone(&clock) as Arc<dyn Clock>, 10, None)),
             clock,
@@ -404,6 +419,18 @@ mod tests {
             ask(&service, Request::Put(id), image.clone()).await.unwrap();
             assert_eq!(service.shared.throttle.serves_clients(), is_client);
         }
+    }
+
+    #[tokio::test]
+    async fn only_a_monitors_check_is_echoed_and_learns_of_a_failing_disk() {
+        let (service, payload) = (service(None), Bytes::from(vec![7; 16 << 10]));
+        let identity = &Identity { role: Role::Monitor, ..client() };
+        let check =
+            || service.answer(Asker { connection: 1, identity }, Request::Ping, payload.clone());
+        assert_eq!(check().await, Ok((Response::Refused(Refusal::NoLeader), payload.clone())));
+        service.shared.verdict.lock().state = DiskState::Failing;
+        assert_eq!(check().await, Err(Refusal::Disk));
+        assert_eq!(ask(&service, Request::Ping, payload.clone()).await, Err(Refusal::NoLeader));
     }
 
     #[tokio::test]

@@ -6,11 +6,13 @@ use parking_lot::{Mutex, RwLock};
 
 use super::admission::Admission;
 use super::backup::reporter::Reporter;
+use super::errands::Errands;
 use super::membership::Standing;
-use super::store::Store;
+use super::store::{DiskState, Store};
 use super::throttle::Throttle;
 use super::unlisted::UnlistedPuts;
-use super::witness::Witness;
+use super::watchdog::DiskVerdict;
+use super::witness::{Witness, WitnessFile};
 use crate::crypto::Credentials;
 use crate::env::clock::Clock;
 use crate::types::{OpSeq, RecoveryNotice};
@@ -31,13 +33,32 @@ pub(super) struct Shared {
     pub(super) sharers: Sharers,
     pub(super) unlisted: Mutex<UnlistedPuts>,
     pub(super) credentials: Credentials,
+    /// Never locked during I/O.
     pub(super) witness: Mutex<Witness>,
+    pub(super) witness_file: Mutex<WitnessFile>,
+    /// The membership task's writes, which the watchdog times.
+    pub(super) notes: Errands,
+    pub(super) verdict: Mutex<DiskVerdict>,
     pub(super) reporter: Reporter,
     /// The ID of the recovery for which backups were set aside, and the newest state in them.
     pub(super) set_aside: Mutex<Option<(u128, OpSeq)>>,
 }
 
 impl Shared {
+    pub(super) fn disk_state(&self) -> DiskState {
+        self.verdict.lock().state
+    }
+
+    /// Writes the witness note if it has changed, and blocks meanwhile. A failure is only logged,
+    /// because a server with a full disk must go on deleting.
+    pub(super) fn save_witness(&self) {
+        let mut file = self.witness_file.lock();
+        let witness = *self.witness.lock();
+        if let Err(error) = file.save(&self.store, witness) {
+            log::warn!("the witness note cannot be written; check the disk: {error}");
+        }
+    }
+
     /// Returns the recovery that this server follows, and whether it still spares older data.
     pub(super) fn followed(&self) -> Option<(RecoveryNotice, bool)> {
         let notice = self.credentials.recovery()?.notice;

@@ -80,7 +80,9 @@ impl Service for FakeMonitor {
             metadata::Request::Backup(_) => {
                 metadata::Response::Backup(self.turns.lock().pop_front().unwrap_or(Turn::Later))
             }
-            metadata::Request::Describe { .. } => metadata::Response::Done,
+            metadata::Request::Describe { .. } | metadata::Request::DescribeDrive { .. } => {
+                metadata::Response::Done
+            }
             other => panic!("{other:?}"),
         };
         // The test may have dropped the receiver.
@@ -142,6 +144,7 @@ async fn start_scrubbing(
     let config = Config {
         says_goodbye: false,
         description: Default::default(),
+        drive: Default::default(),
         dir: dir.to_owned(),
         listen: "127.0.0.1:0".into(),
         advertise: None,

@@ -34,6 +34,11 @@ impl UnlistedPuts {
         self.next_round.insert(shard);
     }
 
+    /// Makes these shards due at once. The monitors count them as lost until they are listed.
+    pub(super) fn recovered(&mut self, shards: Vec<ShardId>) {
+        self.this_round.extend(shards);
+    }
+
     /// Forgets the puts in this range. Call it before reading the range from the store.
     pub(super) fn cover(&mut self, shards: Range<ShardId>) {
         for round in [&mut self.this_round, &mut self.next_round] {

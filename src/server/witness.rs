@@ -12,15 +12,22 @@
 //!
 //! Backups are about ten seconds behind, so one that lacks the settled state was not kept up to
 //! date.
+//!
+//! A note that the disk cannot read is renamed instead of being replaced. It counts again as soon
+//! as it is readable.
 
 use std::io;
 use std::time::Duration;
 
+use super::store::Store;
 use super::store::notes::{self, sealed, unsealed};
-use crate::env::disk::Disk;
+use crate::env::disk::{Disk, retry_read};
+use crate::env::random::{Random, SystemRandom};
 use crate::types::{Incarnation, OpSeq};
 
-pub(super) const PATH: &str = "witness";
+const PATH: &str = "witness";
+/// The prefix of the notes that could not be read. A random number follows.
+const SET_ASIDE: &str = "witness.unread-";
 const TITLE: &str = "okapifs server witness";
 
 const SETTLE_TIME: Duration = Duration::from_secs(30);
@@ -37,13 +44,58 @@ pub(super) struct Witness {
 /// answer after `SETTLE_TIME`.
 pub(super) type Settling = Option<(OpSeq, Duration)>;
 
-impl Witness {
+/// The note on the disk.
+#[derive(Default)]
+pub(super) struct WitnessFile {
+    pub(super) saved: Witness,
+    is_unread: bool,
+}
+
+impl WitnessFile {
     /// Reads the note. A server without a readable one has witnessed nothing.
     pub(super) fn read(disk: &dyn Disk) -> io::Result<Self> {
-        Ok(notes::read(disk, PATH)?.and_then(|text| Self::parse(&text)).unwrap_or_default())
+        let current = notes::try_read(disk, PATH);
+        let is_unread = current.is_err();
+        let mut texts = vec![notes::unless_damaged(PATH, current)?];
+        let items = notes::unless_damaged(".", retry_read(|| disk.list("")).map(Some))?;
+        for item in items.iter().flatten().filter(|item| item.name.starts_with(SET_ASIDE)) {
+            texts.push(notes::read(disk, &item.name)?);
+        }
+        let found = texts.iter().flatten().filter_map(|text| Witness::parse(text));
+        Ok(Self { saved: found.reduce(Witness::merge).unwrap_or_default(), is_unread })
     }
 
-    pub(super) fn text(&self) -> String {
+    /// Writes the note if it differs.
+    pub(super) fn save(&mut self, store: &Store, witness: Witness) -> io::Result<()> {
+        if witness == self.saved {
+            return Ok(());
+        }
+        if self.is_unread {
+            match store.rename_note(PATH, &format!("{SET_ASIDE}{:016x}", SystemRandom.u64())) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => self.is_unread = false,
+            }
+        }
+        store.write_note(PATH, &witness.text())?;
+        self.saved = witness;
+        Ok(())
+    }
+}
+
+impl Witness {
+    fn merge(self, other: Self) -> Self {
+        let settled = self.settled.max(other.settled);
+        let states = [self.settled, self.earlier, other.settled, other.earlier].into_iter();
+        let earlier = states.filter(|state| state.incarnation() != settled.incarnation()).max();
+        Self {
+            obeyed: self.obeyed.max(other.obeyed),
+            settled,
+            earlier: earlier.unwrap_or_default(),
+            released: self.released.max(other.released),
+        }
+    }
+
+    fn text(&self) -> String {
         let Self { obeyed, settled, earlier, released } = self;
         sealed(format!(
             "{TITLE}\nobeyed {obeyed}\nsettled {settled}\nearlier {earlier}\nreleased {released}\n"
@@ -84,7 +136,26 @@ impl Witness {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+    use crate::env::sim::disk::SimDisk;
+    use crate::types::ClusterId;
+
+    #[test]
+    fn an_unreadable_note_counts_again_when_the_error_has_passed() {
+        let disk = SimDisk::new(1 << 30);
+        let store = Store::open(Arc::new(disk.clone()), ClusterId(1), None).unwrap();
+        let read = || WitnessFile::read(&disk).unwrap();
+        let (obeyed, settled) = (OpSeq(9), OpSeq(5));
+        read().save(&store, Witness { obeyed, ..Witness::default() }).unwrap();
+        for _ in 0..2 {
+            disk.break_sector(PATH, 0);
+            read().save(&store, Witness { settled, ..Witness::default() }).unwrap();
+        }
+        disk.mend();
+        assert_eq!(read().saved, Witness { obeyed, settled, ..Witness::default() });
+    }
 
     #[test]
     fn a_state_settles_only_while_the_monitors_keep_answering() {

@@ -19,8 +19,10 @@ mod containers;
 mod crashes;
 mod cut_off;
 mod damage;
+mod dead_disks;
 mod emptied;
 mod encryption;
+mod failing_reads;
 mod fast_servers;
 mod figures;
 mod full;
@@ -38,6 +40,7 @@ mod lending;
 mod locks;
 mod machines;
 mod memory;
+mod monitor_disks;
 mod mount;
 mod mounting;
 mod network;
@@ -73,6 +76,8 @@ use common::runner::{Test, run};
 /// it in the end.
 const TESTS: &[(&str, &[Test])] = &[
     ("slow_monitors", slow_monitors::TESTS),
+    ("dead_disks", dead_disks::TESTS),
+    ("monitor_disks", monitor_disks::TESTS),
     ("posix", posix::TESTS),
     ("mount", mount::TESTS),
     ("rebuild", rebuild::TESTS),
@@ -105,6 +110,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("races", races::TESTS),
     ("mounting", mounting::TESTS),
     ("locks", locks::TESTS),
+    ("failing_reads", failing_reads::TESTS),
     ("full", full::TESTS),
     ("retention", retention::TESTS),
     ("health", health::TESTS),

@@ -11,13 +11,14 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSliceMut};
+use std::num::NonZeroU64;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::fs::{SeekFrom, seek};
+use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use crate::codec::buffers::Buffer;
@@ -28,6 +29,8 @@ use crate::env::simulated;
 const ALIGNMENT: usize = 4096;
 /// Shorter reads use the page cache, because read-ahead and cache hits outweigh the extra copy.
 const DIRECT_READ_MIN: usize = 256 << 10;
+/// The page cache drops only whole folios, which may be this large.
+const FOLIO_BYTES_MAX: u64 = 2 << 20;
 
 /// Returns the disk whose root is `dir`.
 pub(crate) fn at(dir: &Path) -> Arc<dyn Disk> {
@@ -130,6 +133,12 @@ impl Disk for SystemDisk {
             free_bytes: stat.f_bavail * stat.f_frsize,
         })
     }
+
+    fn free_inodes(&self) -> io::Result<Option<u64>> {
+        let stat = rustix::fs::statvfs(&self.root)?;
+        // btrfs has no limit, and reports zero for both counts.
+        Ok((stat.f_files > 0).then_some(stat.f_ffree))
+    }
 }
 
 /// An open file. It has a descriptor that uses the page cache, and one for direct I/O if that is
@@ -137,6 +146,27 @@ impl Disk for SystemDisk {
 struct Opened {
     cached: File,
     direct: Option<File>,
+}
+
+impl Opened {
+    fn read_direct(&self, offset: u64, length: usize) -> io::Result<Bytes> {
+        match &self.direct {
+            Some(direct) if is_aligned(offset) && is_aligned(length as u64) => {
+                let mut memory = Buffer::new(length);
+                unless_refused(direct.read_exact_at(&mut memory, offset), || {
+                    self.cached.read_exact_at(&mut memory, offset)
+                })?;
+                Ok(memory.freeze())
+            }
+            _ => self.read_cached(offset, length),
+        }
+    }
+
+    fn read_cached(&self, offset: u64, length: usize) -> io::Result<Bytes> {
+        let mut bytes = vec![0; length];
+        self.cached.read_exact_at(&mut bytes, offset)?;
+        Ok(Bytes::from(bytes))
+    }
 }
 
 impl DiskFile for Opened {
@@ -149,21 +179,19 @@ impl DiskFile for Opened {
     }
 
     fn read(&self, offset: u64, length: usize) -> io::Result<Bytes> {
-        let is_large = length >= DIRECT_READ_MIN;
-        match &self.direct {
-            Some(direct) if is_large && is_aligned(offset) && is_aligned(length as u64) => {
-                let mut memory = Buffer::new(length);
-                unless_refused(direct.read_exact_at(&mut memory, offset), || {
-                    self.cached.read_exact_at(&mut memory, offset)
-                })?;
-                Ok(memory.freeze())
-            }
-            _ => {
-                let mut bytes = vec![0; length];
-                self.cached.read_exact_at(&mut bytes, offset)?;
-                Ok(Bytes::from(bytes))
-            }
+        if length < DIRECT_READ_MIN {
+            self.read_cached(offset, length)
+        } else {
+            self.read_direct(offset, length)
         }
+    }
+
+    fn read_uncached(&self, offset: u64, length: usize) -> io::Result<Bytes> {
+        // Some filesystems have no direct I/O, and btrfs reads compressed data through the cache.
+        let start = offset - offset % FOLIO_BYTES_MAX;
+        let span = (offset + length as u64).next_multiple_of(FOLIO_BYTES_MAX) - start;
+        fadvise(&self.cached, start, NonZeroU64::new(span), Advice::DontNeed)?;
+        self.read_direct(offset, length)
     }
 
     fn try_read(&self, offset: u64, length: usize) -> Option<Bytes> {
@@ -241,7 +269,7 @@ fn forget_pages(file: &File, offset: u64) -> io::Result<()> {
         // Continue, because the pages of the lost writes are the ones that must be dropped.
         log::warn!("the disk did not store all data written to a file: {error}");
     }
-    Ok(rustix::fs::fadvise(file, offset, None, rustix::fs::Advice::DontNeed)?)
+    Ok(fadvise(file, offset, None, Advice::DontNeed)?)
 }
 
 fn signed(value: u64) -> io::Result<libc::off_t> {
@@ -299,6 +327,7 @@ mod tests {
         assert_eq!(again.read(4096, 512 << 10).unwrap(), &pages[..]);
         assert_eq!(again.read(5000, 300).unwrap(), pages[904..1204]);
         assert_eq!(&again.read(0, 7).unwrap()[..], b"\0small\0");
+        assert_eq!(again.read_uncached(8192, 4096).unwrap(), pages[4096..8192]);
         // Not every filesystem supports non-blocking reads.
         assert!(again.try_read(5000, 300).is_none_or(|bytes| bytes == pages[904..1204]));
         assert_eq!(again.try_read(512 << 10, 8192), None);

@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! backup/metadata         a complete backup, and the changes since
-//! backup/metadata.new     a backup that is still being copied; the previous one is valid until then
-//! backup/before-STATE     a backup from before a recovery, until an administrator allows deleting
+//! backup/metadata.new     a backup that is still being copied; the previous one is valid until
+//! then backup/before-STATE     a backup from before a recovery, until an administrator allows
+//! deleting
 //!
 //! ┌────────┬───────┬───────┬─ ─
 //! │ header │ frame │ frame │        may end anywhere: a frame torn by a crash is overwritten
@@ -16,6 +17,10 @@
 //! position is never mistaken for a frame. Only the end of the file can be torn, because everything
 //! before it is synced. Damage in the middle loses all later frames, but the frames before it form
 //! a complete, older backup.
+//!
+//! A read error may pass, so a backup that cannot be read to its end is never appended to. Only a
+//! complete new copy replaces it, and after a recovery it is renamed to `before-unread-STATE`
+//! first.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +28,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::codec::fields::u32_at;
-use crate::env::disk::{Access, Disk, DiskFile, is_damage, retry_read};
+use crate::env::disk::{Access, Disk, DiskFile, is_damage, remove_if_present, retry_read};
+use crate::server::store::notes::unless_damaged;
 use crate::types::limits::FRAME_HEADER_MAX;
 use crate::types::{ClusterId, OpSeq, ServerId};
 use crate::wire::backup::{Ask, Part, Progress, Turn};
@@ -62,6 +68,10 @@ pub(super) struct Backup {
     cluster: ClusterId,
     whole: Option<Log>,
     copying: Option<Log>,
+    /// True if the file at [`PATH`] could not be read, so that its state is unknown.
+    is_unread: bool,
+    /// The path under which that file must be kept, because it may be from before a recovery.
+    keep_unread_as: Option<String>,
 }
 
 /// A backup file that is open for appending frames.
@@ -78,21 +88,22 @@ impl Backup {
     pub(super) fn open(disk: Arc<dyn Disk>, cluster: ClusterId) -> io::Result<Self> {
         disk.make_dir(DIR)?;
         disk.sync_dir("")?;
-        remove(&*disk, PATH_NEW)?;
-        let whole = match retry_read(|| disk.open(PATH, Access::Cached)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        remove_if_present(&*disk, PATH_NEW)?;
+        let resumed = retry_read(|| {
+            let file = disk.open(PATH, Access::Cached)?;
+            // The sync of the last part may have failed in the process that wrote it.
+            file.forget_pages(file.length()?.saturating_sub(PART_BYTES_MAX))?;
+            Log::resume(file, cluster)
+        });
+        let (whole, is_unread) = match resumed {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (None, false),
             Err(error) if is_damage(&error) => {
-                log::error!("{PATH} can no longer be opened; check the filesystem: {error}");
-                None
+                log::error!("{PATH} can no longer be read; check the filesystem: {error}");
+                (None, true)
             }
-            opened => {
-                let file = opened?;
-                // The sync of the last part may have failed in the process that wrote it.
-                file.forget_pages(file.length()?.saturating_sub(PART_BYTES_MAX))?;
-                Log::resume(file, cluster)?
-            }
+            resumed => (resumed?, false),
         };
-        Ok(Self { disk, cluster, whole, copying: None })
+        Ok(Self { disk, cluster, whole, copying: None, is_unread, keep_unread_as: None })
     }
 
     /// Returns the next request that `server` should send to the leader.
@@ -126,8 +137,11 @@ impl Backup {
             self.disk.sync_dir(DIR)?;
         }
         let older = set_aside(&*self.disk)?;
+        let unread = format!("{DIR}/{SET_ASIDE}unread-{first}");
+        self.keep_unread_as =
+            (self.is_unread && spares && !older.contains(&unread)).then_some(unread);
         if !spares {
-            older.iter().try_for_each(|path| remove(&*self.disk, path))?;
+            older.iter().try_for_each(|path| remove_if_present(&*self.disk, path))?;
         }
         let states = older.iter().filter_map(|path| path.rsplit_once(SET_ASIDE)?.1.parse().ok());
         Ok(OpSeq(states.max().unwrap_or(0)))
@@ -166,7 +180,7 @@ impl Backup {
     fn add_to_copy(&mut self, mut log: Log, part: Part) -> io::Result<()> {
         self.copying = None;
         if let Err(error) = leave_free(&*self.disk, 0, COPY_EIGHTHS).and_then(|()| log.add(part)) {
-            remove(&*self.disk, PATH_NEW)?;
+            remove_if_present(&*self.disk, PATH_NEW)?;
             return Err(error);
         }
         if !log.progress.is_whole() {
@@ -175,7 +189,10 @@ impl Backup {
         }
         log.copy_end = log.end;
         log.file.sync()?;
+        self.set_unread_aside()?;
         self.disk.rename(PATH_NEW, PATH)?;
+        // The old file has lost its name, so it must get no more parts even if the sync fails.
+        (self.whole, self.is_unread) = (None, false);
         self.disk.sync_dir(DIR)?;
         self.whole = Some(log);
         Ok(())
@@ -183,18 +200,28 @@ impl Backup {
 
     fn remove(&mut self) -> io::Result<()> {
         (self.whole, self.copying) = (None, None);
-        remove(&*self.disk, PATH_NEW)?;
-        remove(&*self.disk, PATH)
+        remove_if_present(&*self.disk, PATH_NEW)?;
+        self.set_unread_aside()?;
+        remove_if_present(&*self.disk, PATH)
+    }
+
+    fn set_unread_aside(&mut self) -> io::Result<()> {
+        let Some(path) = &self.keep_unread_as else { return Ok(()) };
+        match self.disk.rename(PATH, path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => (self.is_unread, self.keep_unread_as) = (false, None),
+        }
+        self.disk.sync_dir(DIR)
     }
 }
 
 impl Log {
     /// Prepares to append after the last complete state. Returns `None` if the file has none.
     fn resume(file: Arc<dyn DiskFile>, cluster: ClusterId) -> io::Result<Option<Self>> {
-        let Some(mut reader) = Reader::open(Arc::clone(&file))? else { return Ok(None) };
+        let Some(mut reader) = Reader::try_open(Arc::clone(&file))? else { return Ok(None) };
         let is_ours = reader.cluster == cluster;
         let (mut last, mut copy_end) = (None, 0);
-        while is_ours && let Some(part) = reader.next()? {
+        while is_ours && let Some(part) = reader.try_next()? {
             if part.progress.is_whole() {
                 copy_end = if last.is_none() { reader.at } else { copy_end };
                 last = Some((reader.at, part.progress));
@@ -243,14 +270,16 @@ pub(crate) struct Reader {
 impl Reader {
     /// Reads the header. Returns `None` if the file is not a backup that this release can read.
     pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<Option<Self>> {
+        unless_damaged(PATH, retry_read(|| Self::try_open(Arc::clone(&file))))
+    }
+
+    /// Like [`Self::open`], but fails on an unreadable sector.
+    fn try_open(file: Arc<dyn DiskFile>) -> io::Result<Option<Self>> {
         let length = file.length()?;
         if length < HEADER_BYTES as u64 {
             return Ok(None);
         }
-        let found = match retry_read(|| file.read(0, HEADER_BYTES)) {
-            Err(error) if is_damage(&error) => return Ok(None),
-            found => found?,
-        };
+        let found = file.read(0, HEADER_BYTES)?;
         let cluster = ClusterId(u128::from_le_bytes(found[12..28].try_into().expect("16 bytes")));
         let is_one = found[..] == header(cluster);
         Ok(is_one.then_some(Self { file, length, at: HEADER_BYTES as u64, cluster }))
@@ -262,10 +291,12 @@ impl Reader {
     ///
     /// Returns I/O errors, except that unreadable sectors count as damage.
     pub(crate) fn next(&mut self) -> io::Result<Option<Part>> {
-        let payload = match retry_read(|| self.payload()) {
-            Err(error) if is_damage(&error) => None,
-            payload => payload?,
-        };
+        unless_damaged(PATH, retry_read(|| self.try_next()))
+    }
+
+    /// Like [`Self::next`], but fails on an unreadable sector.
+    fn try_next(&mut self) -> io::Result<Option<Part>> {
+        let payload = self.payload()?;
         let Some(part) = payload.as_ref().and_then(|payload| decode(payload).ok()) else {
             return Ok(None);
         };
@@ -336,13 +367,6 @@ fn leave_free(disk: &dyn Disk, bytes: u64, eighths: u64) -> io::Result<()> {
         io::ErrorKind::StorageFull,
         "the disk is nearly full: free some space on it",
     ))
-}
-
-fn remove(disk: &dyn Disk, path: &str) -> io::Result<()> {
-    match disk.remove(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
 }
 
 #[cfg(test)]
@@ -484,6 +508,44 @@ mod tests {
             opened.or_else(|_| open()).unwrap().take(Turn::Next(part(9, None))).unwrap();
             expected.push(part(9, None));
             assert!(read(&disk) == expected, "call {call}");
+        }
+    }
+
+    #[test]
+    fn an_unreadable_backup_survives_a_recovery() {
+        for byte in [0, 4000] {
+            let disk = SimDisk::new(1 << 30);
+            drop(written(&disk, 2));
+            let expected = read(&disk);
+            disk.break_sector(PATH, byte);
+            let mut backup = Backup::open(Arc::new(disk.clone()), CLUSTER).unwrap();
+            assert_eq!(backup.ask(ServerId(9)).progress, None, "no part may be overwritten");
+            backup.make_way(OpSeq(100), true).unwrap();
+            backup.take(Turn::First(part(100, None))).unwrap();
+            disk.mend();
+            disk.rename(&set_aside(&disk).unwrap()[0], PATH).unwrap();
+            assert!(read(&disk) == expected);
+        }
+    }
+
+    #[test]
+    fn a_backup_keeps_its_reported_state_whichever_call_fails_once() {
+        for call in 0.. {
+            let disk = SimDisk::new(1 << 30);
+            drop(written(&disk, 1));
+            let open = || Backup::open(Arc::new(disk.clone()), CLUSTER);
+            let state = |backup: &Backup| backup.ask(ServerId(9)).progress.map(|it| it.at.state);
+            disk.fail_call(call);
+            let (mut backup, mut reported) = (open().or_else(|_| open()).unwrap(), None);
+            for (next, turn) in (4..).zip([Turn::Next, Turn::First, Turn::Next, Turn::Next]) {
+                drop(backup.take(turn(part(next, None))));
+                reported = reported.max(state(&backup));
+            }
+            if !disk.take_failed_call() {
+                break;
+            }
+            disk.crash(call);
+            assert!(state(&open().unwrap()) >= reported, "call {call}");
         }
     }
 

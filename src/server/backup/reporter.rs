@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::file::{self, Reader};
 use crate::env::disk::{Access, Disk, DiskFile};
-use crate::server::witness::Witness;
+use crate::server::witness::{Witness, WitnessFile};
 use crate::types::{ClusterId, OpSeq};
 use crate::wire::backup::Change;
 use crate::wire::recovery::{Report, State};
@@ -37,7 +37,7 @@ impl Reporter {
     /// Reads all backups to their end, and reports the records whose keys begin with a `prefix`.
     /// The caller adds the server's name and notice.
     pub(crate) fn report(&self, prefixes: &[Vec<u8>]) -> io::Result<Report> {
-        let Witness { settled, obeyed, .. } = Witness::read(&*self.disk)?;
+        let Witness { settled, obeyed, .. } = WitnessFile::read(&*self.disk)?.saved;
         let (mut states, mut found) = (Vec::new(), BTreeMap::new());
         // The current backup comes first, so it is not missed if it is set aside meanwhile.
         let mut examine = |path: String| {

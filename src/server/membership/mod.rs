@@ -13,13 +13,14 @@
 //! kept until that heartbeat is answered, so no report is lost when the leader changes. Reporting
 //! twice is harmless.
 //!
-//! Five safety rules restrict a server:
+//! Six safety rules restrict a server:
 //!
 //! * *Scanning.* A server that is still scanning its disk registers and serves reads, but it
 //!   accepts no puts, deletes nothing and lists nothing. It registers again when the scan ends,
 //!   because only then does it know its highest stripe ID, which may expose restored monitors. If
 //!   the scan stalls for a minute, the server falls silent, so that its shards are rebuilt
 //!   elsewhere.
+//! * *Dead disk.* A server falls silent in the same way for as long as its disk is dead.
 //! * *Silence.* A server that has not reached the monitors for ten seconds may have been replaced,
 //!   so it accepts no puts and deletes nothing. The time counts from the sending of the last call
 //!   that was answered.
@@ -121,6 +122,7 @@ pub(crate) struct Membership {
     is_unheard: bool,
     /// When the scan last advanced; `None` once it has ended.
     scan_advanced_at: Option<Duration>,
+    is_disk_dead: bool,
     /// The start and the exclusive end of the range that remains to be listed.
     listing: Option<(ShardId, ShardId)>,
     /// The latest metadata state that the monitors have reported.
@@ -184,6 +186,7 @@ impl Membership {
         *self = Self {
             followed: Some(notice.incarnation),
             scan_advanced_at: self.scan_advanced_at,
+            is_disk_dead: self.is_disk_dead,
             spared: spares.then(|| notice.first_stripe()),
             lost: Reports { sent: 0, ..std::mem::take(&mut self.lost) },
             ..Self::new(self.seen, is_held)
@@ -203,6 +206,10 @@ impl Membership {
         self.scan_advanced_at = advanced_at;
     }
 
+    pub(crate) fn set_disk_dead(&mut self, is_dead: bool) {
+        self.is_disk_dead = is_dead;
+    }
+
     pub(crate) fn is_scanning(&self) -> bool {
         self.scan_advanced_at.is_some()
     }
@@ -214,7 +221,7 @@ impl Membership {
     /// Returns the next action. Unless it is [`Step::Wait`], the caller must report its outcome
     /// before calling this again.
     pub(crate) fn next(&mut self, now: Duration) -> Step {
-        if self.has_scan_stalled(now) {
+        if self.is_disk_dead || self.has_scan_stalled(now) {
             return Step::Wait(HEARTBEAT_INTERVAL);
         }
         let Some(member) = self.member else {
@@ -248,6 +255,11 @@ impl Membership {
     /// Queues damaged or missing shards for the next heartbeat.
     pub(crate) fn report_lost(&mut self, shards: Vec<ShardId>) {
         self.lost.waiting.extend(shards);
+    }
+
+    /// Returns true if the monitors have acknowledged all reported losses.
+    pub(crate) fn are_losses_acknowledged(&self) -> bool {
+        self.lost.waiting.is_empty()
     }
 
     /// Queues successful and failed rebuilds for the next heartbeat.

@@ -16,8 +16,12 @@
 //! and the monitors have it rebuilt from the other shards. The amount of damage, however it was
 //! found, and the positions of the walks are saved ([`state`]). So a disk that keeps failing can be
 //! identified for replacement, and a restart does not reset the walks.
+//!
+//! An error may pass, so the scrubber also retries all failed reads, in [`rounds`]. It does nothing
+//! else while the disk is dead.
 
 mod pace;
+mod rounds;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -28,8 +32,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::pace::Pace;
+use self::rounds::Rounds;
 use self::state::ScrubState;
 use super::shared::Shared;
+use super::store::DiskState;
 use crate::env::system::panics;
 use crate::env::worker::{self, Event, Next, Queue};
 use crate::types::ShardIndex;
@@ -77,6 +83,9 @@ struct Scrub {
     suspects: Option<BTreeSet<ShardId>>,
     /// The latest period of [`DIRECTORY_SECONDS`] since 1970 in which a directory was compared.
     compared: i64,
+    rounds: Rounds,
+    /// The state of the disk at the previous step.
+    disk: DiskState,
 }
 
 impl Scrubber {
@@ -116,14 +125,32 @@ impl Scrub {
         *shared.scrubbed.lock() = state.summary(shared.clock.now());
         let (noted, compared) =
             ((state.clone(), now), shared.clock.now().seconds / DIRECTORY_SECONDS);
-        Self { shared, dir, paces, noted, state, counted: 0, suspects: None, compared }
+        Self {
+            shared,
+            dir,
+            paces,
+            noted,
+            state,
+            counted: 0,
+            suspects: None,
+            compared,
+            rounds: Rounds::new(now),
+            disk: DiskState::Working,
+        }
     }
 
     /// Runs the checks that are due, and returns the delay until the next call.
     fn go_on(&mut self) -> Duration {
         let store = &self.shared.store;
+        let before = std::mem::replace(&mut self.disk, self.shared.disk_state());
+        if store.take_retry_news() || self.disk < before {
+            self.rounds.hurry(self.shared.clock.monotonic());
+        }
         if store.scan_stage().is_some() {
             return POLL_INTERVAL;
+        }
+        if self.disk == DiskState::Dead {
+            return self.retry().min(POLL_INTERVAL);
         }
         let suspects = self.suspects.get_or_insert_with(|| {
             let is_gone = |id: &&ShardId| !store.contains(**id);
@@ -141,10 +168,23 @@ impl Scrub {
             self.counted += self.shared.store.damaged() - before;
             return Duration::ZERO;
         }
-        let wait = self.walk(Depth::Heads).min(self.walk(Depth::Blocks));
+        let wait = self.walk(Depth::Heads).min(self.walk(Depth::Blocks)).min(self.retry());
         self.compare_names();
         self.count();
         wait.min(POLL_INTERVAL)
+    }
+
+    /// Retries one failed read if that is due. Returns the time until the next one.
+    fn retry(&mut self) -> Duration {
+        let Shared { store, clock, .. } = &*self.shared;
+        let began = clock.monotonic();
+        if self.rounds.wait(began).is_zero() {
+            match store.retry_next() {
+                true => self.rounds.attempted(began, clock.monotonic()),
+                false => self.rounds.ended(began),
+            }
+        }
+        self.rounds.wait(clock.monotonic())
     }
 
     /// The time of day selects the directory, so a server that restarts often still visits them

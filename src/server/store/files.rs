@@ -3,8 +3,8 @@
 //! ```text
 //! shards/3f/000000000003f001-02.shard     stripe and index in hex, under bits 8..16 of the stripe
 //! shards/3f/000000000003f001-02.tmp       being written
-//! quarantine/000000000003f001-02.shard    found damaged at start-up; moved back if it proves intact
-//! ```
+//! quarantine/000000000003f001-02.shard    found damaged at start-up; moved back if it proves
+//! intact ```
 //!
 //! A shard is written under a temporary name, synced, and then renamed, so a file with its final
 //! name is complete. One client's stripes have consecutive IDs, so they share a directory, and one
@@ -13,14 +13,16 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use quick_cache::sync::Cache;
 
 use super::WriteFailed;
+use super::deletion::Stray;
 use super::group::GroupSync;
 use super::opened::keep_open;
 use crate::codec::shard::{BadShard, Head, Header};
-use crate::env::disk::{Access, Disk, DiskFile, is_damage};
+use crate::env::disk::{Access, Disk, DiskFile, remove_if_present};
 use crate::server::metrics;
 use crate::types::limits::BLOCK;
 use crate::types::{ShardIndex, StripeId};
@@ -33,7 +35,7 @@ pub(super) const QUARANTINE: &str = "quarantine";
 /// The suffix of a file that is being written.
 pub(super) const TEMPORARY: &str = ".tmp";
 const SUFFIX: &str = ".shard";
-const DIRECTORIES: usize = 256;
+pub(super) const DIRECTORIES: usize = 256;
 /// The maximum number of files kept open. Each uses two descriptors.
 const OPEN_MAX: usize = 128;
 
@@ -58,16 +60,36 @@ pub(super) struct Files {
     disk: Arc<dyn Disk>,
     open: Cache<ShardId, Arc<dyn DiskFile>>,
     syncs: Vec<GroupSync>,
+    /// True once all directories durably exist.
+    has_directories: AtomicBool,
 }
 
 impl Files {
-    /// The directories on `disk` must be created separately, with [`make_directories`].
     pub(super) fn new(disk: Arc<dyn Disk>) -> Self {
         Self {
             disk,
             open: keep_open(OPEN_MAX),
             syncs: (0..DIRECTORIES).map(|_| GroupSync::default()).collect(),
+            has_directories: AtomicBool::new(false),
         }
+    }
+
+    /// Creates all missing directories. If this fails, each write creates the one that it needs.
+    pub(super) fn make_all_directories(&self) -> io::Result<()> {
+        self.make_directories(0..DIRECTORIES)?;
+        self.has_directories.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn make_directories(&self, numbers: impl IntoIterator<Item = usize>) -> io::Result<()> {
+        for dir in [SHARDS, QUARANTINE] {
+            self.disk.make_dir(dir)?;
+        }
+        for number in numbers {
+            self.disk.make_dir(&directory(number))?;
+        }
+        self.disk.sync_dir("")?;
+        self.disk.sync_dir(SHARDS)
     }
 
     /// Stores an image durably, and returns its inode number. `preallocate` allocates the file's
@@ -78,6 +100,10 @@ impl Files {
         image: &[u8],
         preallocate: impl FnOnce(&dyn DiskFile) -> io::Result<()>,
     ) -> Result<u64, WriteFailed> {
+        if !self.has_directories.load(Ordering::Relaxed) {
+            self.make_directories([directory_of(id)])
+                .map_err(|error| WriteFailed { error, stray: None })?;
+        }
         let (temporary, path) = (path(id, TEMPORARY), path(id, SUFFIX));
         let written = self.disk.create(&temporary, Access::Direct).and_then(|file| {
             preallocate(&*file)?;
@@ -86,22 +112,24 @@ impl Files {
             file.inode()
         });
         let inode = written.map_err(|error| self.discard(&temporary, error))?;
-        let named = match self.disk.rename(&temporary, &path) {
-            // A damaged file already has this name, and cannot be replaced.
-            Err(error) if is_damage(&error) => return Err(self.discard(&temporary, error)),
-            renamed => renamed.and_then(|()| self.sync_directory(directory_of(id))),
-        };
+        self.disk.rename(&temporary, &path).map_err(|error| self.discard(&temporary, error))?;
         self.open.remove(&id);
-        named.map_err(|error| WriteFailed { error, is_undone: self.remove(&[id]) == [id] })?;
+        // The file stays even if this fails, because it may have replaced an older copy.
+        self.sync_name(id).map_err(|error| WriteFailed { error, stray: Some(Stray::File) })?;
         Ok(inode)
+    }
+
+    /// Makes the name of a shard's file durable.
+    pub(super) fn sync_name(&self, id: ShardId) -> io::Result<()> {
+        self.sync_directory(directory_of(id))
     }
 
     /// Removes the temporary file of a failed write.
     fn discard(&self, temporary: &str, error: io::Error) -> WriteFailed {
-        if let Err(error) = self.disk.remove(temporary) {
+        if let Err(error) = remove_if_present(&*self.disk, temporary) {
             log::warn!("{temporary} stays behind until the next start: {error}");
         }
-        WriteFailed { error, is_undone: true }
+        WriteFailed { error, stray: None }
     }
 
     pub(super) fn open(&self, id: ShardId) -> io::Result<Arc<dyn DiskFile>> {
@@ -124,11 +152,9 @@ impl Files {
     pub(super) fn remove(&self, ids: &[ShardId]) -> Vec<ShardId> {
         let mut unlinked = Vec::new();
         for &id in ids {
-            match self.disk.remove(&path(id, SUFFIX)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    log::error!("{} cannot be removed: {error}", path(id, SUFFIX));
-                }
-                _ => unlinked.push(id),
+            match remove_if_present(&*self.disk, &path(id, SUFFIX)) {
+                Ok(()) => unlinked.push(id),
+                Err(error) => log::error!("{} cannot be removed: {error}", path(id, SUFFIX)),
             }
             // Drop the descriptor last, because a reader may have just reopened the file. An open
             // descriptor would keep its space allocated.
@@ -147,17 +173,6 @@ impl Files {
     fn sync_directory(&self, number: usize) -> io::Result<()> {
         self.syncs[number].run(|| self.disk.sync_dir(&directory(number)))
     }
-}
-
-/// Creates any missing directories.
-pub(super) fn make_directories(disk: &dyn Disk) -> io::Result<()> {
-    for dir in [SHARDS, QUARANTINE] {
-        disk.make_dir(dir)?;
-    }
-    for number in 0..DIRECTORIES {
-        disk.make_dir(&directory(number))?;
-    }
-    disk.sync_dir(SHARDS)
 }
 
 /// Returns the path of a shard's file.

@@ -72,6 +72,8 @@ pub(super) struct Index {
     used_bytes: u64,
     /// The part of `used_bytes` that is in packs.
     packed_bytes: u64,
+    /// The number of shards that have a file of their own, and a known length.
+    files: u64,
     pub(super) unsaved: Unsaved,
 }
 
@@ -137,6 +139,11 @@ impl Index {
         self.shards.iter_from(from).map(|slot| (slot.key(), slot.entry()))
     }
 
+    /// Returns the shard at this position in ascending order, in any condition.
+    pub(super) fn nth(&self, position: usize) -> Option<(ShardId, Entry)> {
+        self.shards.nth(position).map(|slot| (slot.key(), slot.entry()))
+    }
+
     /// Adds a shard, and returns the entry that it replaces.
     pub(super) fn insert(&mut self, id: ShardId, entry: Entry) -> Option<Entry> {
         let before = self.replace(id, entry);
@@ -171,6 +178,7 @@ impl Index {
             assert_eq!(record.length, entry.image_bytes, "a record must be as long as its image");
             self.packed_bytes += u64::from(record.length);
         }
+        self.files += u64::from(entry.is_file() && entry.image_bytes > 0);
         self.used_bytes += u64::from(entry.image_bytes);
         let before = self.shards.insert(Slot::new(id, entry)).as_ref().map(Slot::entry);
         if let Some(old) = before {
@@ -189,6 +197,7 @@ impl Index {
     }
 
     fn subtract(&mut self, entry: Entry) {
+        self.files -= u64::from(entry.is_file() && entry.image_bytes > 0);
         let left = self.used_bytes.checked_sub(u64::from(entry.image_bytes));
         self.used_bytes = left.expect("the used bytes include every image");
         if let Place::Pack(record) = entry.place {
@@ -218,6 +227,11 @@ impl Index {
 
     pub(super) fn packed_bytes(&self) -> u64 {
         self.packed_bytes
+    }
+
+    /// Returns the mean length of the shards that have a file of their own, if there are any.
+    pub(super) fn mean_file_bytes(&self) -> Option<u64> {
+        (self.used_bytes - self.packed_bytes).checked_div(self.files)
     }
 
     pub(super) fn len(&self) -> usize {

@@ -4,7 +4,8 @@
 //! eventually it is deleted. The store gives four guarantees, even across power cuts:
 //!
 //! 1. a shard that [`Store::put`] has acknowledged stays intact until it is deleted;
-//! 2. a shard that [`Store::delete`] has reported as deleted never comes back;
+//! 2. a shard that [`Store::delete`] has reported as deleted never comes back, unless the
+//!    scan could not read that part of the disk;
 //! 3. an ID always has the same content: a repeated put succeeds, and different content is refused;
 //! 4. damaged data is never returned as intact.
 //!
@@ -16,8 +17,13 @@
 //!
 //! Until the scan ends, the store only serves reads. It does not know yet which shards it has, so
 //! it accepts no put, deletes nothing, and reports no shard as missing or lost.
+//!
+//! `probe` tests whether the disk works, and `scan::retry` rereads the parts that have failed.
 
 mod claims;
+mod deletion;
+#[cfg(test)]
+mod error_tests;
 mod files;
 mod group;
 mod heads;
@@ -27,6 +33,7 @@ pub(super) mod notes;
 pub(crate) mod offline_scan;
 pub(crate) mod opened;
 mod packs;
+mod probe;
 mod scan;
 pub(super) mod segment;
 mod sorted;
@@ -34,28 +41,31 @@ mod space;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quick_cache::sync::Cache;
 
 use self::claims::Claims;
+use self::deletion::Stray;
 use self::files::Files;
 #[cfg(test)]
 pub(crate) use self::heads::PATH as HEADS;
 pub use self::identity::Identity;
-use self::index::{Condition, Entry, Index, Place, Record};
+use self::index::{Condition, Entry, Index, Place};
 use self::packs::{PACKS, Packs};
+pub(crate) use self::probe::{Activity, DiskState};
 pub(crate) use self::scan::Scan;
+use self::scan::{Retries, Retry};
 pub(crate) use self::space::Limits;
 use self::space::{Capacity, Purpose};
 use crate::codec::checksum;
 use crate::codec::shard::Head;
-use crate::env::disk::{Disk, DiskFile, is_damage, is_full};
+use crate::env::disk::{Access, Disk, DiskFile, is_damage, is_full};
 use crate::env::{is_small, sometimes};
 use crate::server::metrics;
 use crate::types::limits::BLOCK;
@@ -93,8 +103,8 @@ pub enum OpenError {
 #[derive(Debug)]
 struct WriteFailed {
     error: io::Error,
-    /// True if the failed write is certain to have left no shard that could reappear.
-    is_undone: bool,
+    /// The copy that the failed write may have left behind.
+    stray: Option<Stray>,
 }
 
 /// Immutable shards in a directory.
@@ -112,9 +122,10 @@ pub struct Store {
     lost: Mutex<Vec<ShardId>>,
     /// The number of previously intact shards that were found damaged or missing.
     damaged: AtomicU64,
-    /// Shards that may reappear after a restart, because the disk failed partway through a write,
-    /// or because the scan has kept a second copy.
-    unsure: Mutex<HashSet<ShardId>>,
+    /// Shards that have become readable again, and that the server has yet to list.
+    recovered: Mutex<Vec<ShardId>>,
+    retries: Mutex<Retries>,
+    strays: Mutex<HashMap<ShardId, BTreeSet<Stray>>>,
     /// Never locked during I/O, so that readers do not wait for the disk.
     identity: Mutex<Identity>,
     /// Held while the identity file is being written.
@@ -124,6 +135,12 @@ pub struct Store {
     known_damage: Mutex<BTreeSet<ShardId>>,
     /// The disk's last write error, until a test write succeeds.
     trouble: Mutex<Option<String>>,
+    /// The length of the longest write that was refused for lack of space since the last probe.
+    refused_bytes: AtomicU64,
+    /// True while a test file of that length is refused too.
+    refuses_shards: AtomicBool,
+    writing_test_file: Mutex<()>,
+    activity: Mutex<Activity>,
 }
 
 impl Store {
@@ -186,11 +203,17 @@ impl Store {
             tables: Cache::new(TABLES_MAX),
             lost: Mutex::default(),
             damaged: AtomicU64::new(0),
-            unsure: Mutex::default(),
+            recovered: Mutex::default(),
+            retries: Mutex::default(),
+            strays: Mutex::default(),
             identity: Mutex::new(identity),
             writing_identity: Mutex::default(),
             known_damage: Mutex::default(),
             trouble: Mutex::default(),
+            refused_bytes: AtomicU64::new(0),
+            refuses_shards: AtomicBool::new(false),
+            writing_test_file: Mutex::default(),
+            activity: Mutex::default(),
         };
         let scan = Scan::begin(&store)?;
         Ok((store, scan))
@@ -202,9 +225,14 @@ impl Store {
     }
 
     /// Takes over the scan's results, and starts to accept changes.
-    fn end_scan(&self, scan::Found { segments, mut lost, quarantined }: scan::Found) {
+    fn end_scan(&self, scan::Found { segments, unconfirmed, mut lost, quarantined }: scan::Found) {
         self.packs.adopt(&segments);
-        let index = self.index.read();
+        let mut index = self.index.write();
+        for (id, entry) in unconfirmed {
+            if index.get_any(id).is_none() {
+                index.insert(id, entry);
+            }
+        }
         // A damaged image does not count as lost if the shard was put again elsewhere.
         lost.retain(|id| index.get(*id).is_none());
         log::info!(
@@ -239,9 +267,11 @@ impl Store {
             return damaged;
         }
         damaged.retain(|id| !matches!(self.verify(*id, true), Verdict::Present { .. }));
-        if damaged.is_empty() {
-            for (id, entry) in marked(usize::MAX) {
+        for (id, entry) in marked(usize::MAX) {
+            if damaged.is_empty() {
                 self.index.write().mark(id, entry, Condition::Whole);
+            } else {
+                self.retry_later(Retry::Mark(id));
             }
         }
         damaged
@@ -303,6 +333,14 @@ impl Store {
             Some(entry) if entry.hash != hash => return Err(Refusal::OtherContent),
             // The entry may come from the cache, so only the file proves that the shard is here.
             Some(entry) if entry.condition == Condition::Whole => match self.verify(id, true) {
+                // The scan continues if it cannot sync a directory, so the name may not be durable.
+                Verdict::Present { .. } if entry.is_file() => {
+                    return self
+                        .files
+                        .sync_name(id)
+                        .map(|()| hash)
+                        .map_err(|e| failed("synced", &e));
+                }
                 Verdict::Present { .. } => return Ok(hash),
                 Verdict::Unknown => return Err(Refusal::Disk),
                 Verdict::Missing | Verdict::Damaged { .. } => {}
@@ -330,13 +368,17 @@ impl Store {
         };
         let before = self.index.write().insert(id, entry);
         self.tables.insert(id, Arc::new(head.checksums));
-        if let Some(Place::Pack(record)) = before.map(|entry| entry.place) {
-            let dead = self.packs.mark_dead(vec![record]);
-            if dead.is_empty() {
-                // The next scan may mistake the damaged image for the shard, even after a deletion.
-                self.unsure.lock().insert(id);
+        match before.map(|entry| entry.place) {
+            Some(Place::Pack(record)) => {
+                let dead = self.packs.mark_dead(vec![record]);
+                if dead.is_empty() {
+                    self.add_stray(id, Stray::Pack(record));
+                }
+                self.packs.discard(&dead);
             }
-            self.packs.discard(&dead);
+            // The damaged file could not be replaced. It becomes a stray copy once it is readable.
+            Some(Place::File { .. }) if !entry.is_file() => self.retry_later(Retry::File(id)),
+            _ => {}
         }
         Ok(hash)
     }
@@ -354,6 +396,7 @@ impl Store {
         let checksums = table[blocks.start as usize..blocks.end as usize].to_vec();
         let offset = entry.head_bytes + first * BLOCK;
         let data = self.read(id, &entry, offset, count * BLOCK)?;
+        self.activity.lock().reads += 1;
         let damaged = checksum::damaged_blocks(id.stripe, id.index, first, &data, &checksums);
         if !damaged.is_empty() {
             log::error!(
@@ -388,6 +431,7 @@ impl Store {
     pub fn image(&self, id: ShardId) -> Result<Bytes, Refusal> {
         let entry = self.find(id)?;
         let image = self.read(id, &entry, 0, entry.image_bytes)?;
+        self.activity.lock().reads += 1;
         let is_whole = |head: Head| {
             let data = &image[entry.head_bytes as usize..];
             head.header.hash == entry.hash && head.damaged_blocks(0, data).is_empty()
@@ -453,7 +497,7 @@ impl Store {
             Ok(blocks) if blocks.is_empty() => {
                 // The shard was only temporarily unreadable, so clear its damage mark.
                 if entry.condition == Condition::Damaged {
-                    self.index.write().mark(id, entry, Condition::Whole);
+                    self.unmark(id, entry);
                 }
                 return Verdict::Present { hash: entry.hash };
             }
@@ -553,42 +597,12 @@ impl Store {
     ///
     /// Returns the I/O error, in which case the old note remains.
     pub fn write_note(&self, path: &str, text: &str) -> io::Result<()> {
-        notes::write(&*self.disk, path, text)
+        notes::write(&*self.disk, path, text).inspect(|()| self.activity.lock().writes += 1)
     }
 
-    /// Deletes shards, and returns those that are durably gone or were never here. The caller must
-    /// retry the others, perhaps after a restart.
-    pub fn delete(&self, ids: &[ShardId]) -> Vec<ShardId> {
-        if self.scan_stage().is_some() {
-            return Vec::new();
-        }
-        let _claim = self.claims.take(ids.to_vec());
-        let (mut files, mut packed, mut gone) = (Vec::new(), Vec::new(), Vec::new());
-        for &id in ids {
-            let mut index = self.index.write();
-            let Some(entry) = index.get_any(id) else {
-                gone.push(id);
-                continue;
-            };
-            index.mark(id, entry, Condition::Deleting);
-            match entry.place {
-                Place::File { .. } => files.push(id),
-                Place::Pack(record) => packed.push((id, record)),
-            }
-        }
-        let removed = self.files.remove(&files);
-        let dead = self.packs.mark_dead(packed.iter().map(|(_, record)| *record).collect());
-        let is_dead = |record: &Record| dead.binary_search(record).is_ok();
-        packed.retain(|(_, record)| is_dead(record));
-        for id in removed.into_iter().chain(packed.into_iter().map(|(id, _)| id)) {
-            self.index.write().remove(id);
-            self.tables.remove(&id);
-            gone.push(id);
-        }
-        self.packs.discard(&dead);
-        let unsure = self.unsure.lock();
-        gone.retain(|id| !unsure.contains(id));
-        gone
+    /// Renames a note. The new name becomes durable with the next [`Self::write_note`].
+    pub(crate) fn rename_note(&self, from: &str, to: &str) -> io::Result<()> {
+        self.disk.rename(from, to)
     }
 
     /// Returns up to `limit` intact shards in ascending order, starting at `from`, and the ID at
@@ -619,11 +633,18 @@ impl Store {
     }
 
     /// Returns the used space and the capacity, with the disk's free space divided among `sharers`
-    /// servers.
+    /// servers. Space does not count as free if the filesystem lacks the inodes for it, or refuses
+    /// to use it.
     pub fn usage(&self, sharers: u64) -> io::Result<Usage> {
-        let used_bytes = self.index.read().used_bytes();
-        let capacity_bytes = self.capacity.capacity_bytes(&*self.disk, used_bytes, sharers)?;
-        Ok(Usage { used_bytes, capacity_bytes })
+        let (disk, used_bytes) = (&*self.disk, self.amount().1);
+        let by_space = self.capacity.capacity_bytes(disk, used_bytes, sharers);
+        let by_space = by_space.inspect_err(|_| self.activity.lock().errors += 1)?;
+        let mean_file_bytes = self.index.read().mean_file_bytes();
+        let usable = match self.refuses_shards.load(Ordering::Relaxed) {
+            true => 0,
+            false => space::bytes_with_inodes(disk, mean_file_bytes)? / sharers.max(1),
+        };
+        Ok(Usage { used_bytes, capacity_bytes: by_space.min(used_bytes.saturating_add(usable)) })
     }
 
     /// Returns the bytes of the packed shards and their limit, if this is a fast server.
@@ -635,19 +656,6 @@ impl Store {
     /// Returns the shards that were found damaged since the last call.
     pub fn take_lost(&self) -> Vec<ShardId> {
         std::mem::take(&mut self.lost.lock())
-    }
-
-    /// Returns the disk's error if it fails writes. After a failure, each call makes a test write,
-    /// so the result is current even if no more puts arrive. A full disk does not count, because
-    /// [`Self::usage`] reports that.
-    pub fn trouble(&self) -> Option<String> {
-        self.trouble.lock().as_ref()?;
-        let writing = self.writing_identity.lock();
-        let written = self.identity().write(&*self.disk);
-        drop(writing);
-        let trouble = written.err().filter(|error| !is_full(error)).map(|error| error.to_string());
-        self.trouble.lock().clone_from(&trouble);
-        trouble
     }
 
     /// Returns the directory's identity.
@@ -662,11 +670,10 @@ impl Store {
     /// Returns the I/O error, in which case the old identity stays in effect.
     pub fn set_identity(&self, to: Identity) -> io::Result<()> {
         let _writing = self.writing_identity.lock();
-        to.write(&*self.disk).inspect_err(|error| {
-            if !is_full(error) {
-                *self.trouble.lock() = Some(error.to_string());
-            }
-        })?;
+        let written = to.write(&*self.disk);
+        self.activity.lock().writes += u64::from(written.as_ref().err().is_none_or(is_full));
+        written.inspect_err(|error| self.note_failed_write(error, 0))?;
+        *self.trouble.lock() = None;
         *self.identity.lock() = to;
         Ok(())
     }
@@ -681,19 +688,22 @@ impl Store {
             match self.files.write(id, image, preallocate) {
                 // A damaged file has the shard's name, or the directory is damaged. Neither can be
                 // replaced until the filesystem is checked, so use a pack.
-                Err(failure) if failure.is_undone && is_damage(&failure.error) => {
+                Err(failure) if failure.stray.is_none() && is_damage(&failure.error) => {
                     self.packs.append(image).map(Place::Pack)
                 }
                 written => written.map(|inode| Place::File { inode }),
             }
         };
+        self.activity.lock().writes += u64::from(written.is_ok());
         written.map_err(|failure| {
-            if !failure.is_undone {
-                self.unsure.lock().insert(id);
+            if let Some(stray) = failure.stray {
+                self.add_stray(id, stray);
+                self.retry_later(match stray {
+                    Stray::File => Retry::File(id),
+                    Stray::Pack(record) => Retry::Undo(record),
+                });
             }
-            if !is_full(&failure.error) {
-                *self.trouble.lock() = Some(failure.error.to_string());
-            }
+            self.note_failed_write(&failure.error, image.len());
             failed("written", &failure.error)
         })
     }
@@ -716,7 +726,15 @@ impl Store {
 
     fn damaged_blocks(&self, id: ShardId, entry: &Entry) -> Result<Vec<u32>, Refusal> {
         let head = self.head(id, entry)?;
-        let data = self.read(id, entry, entry.head_bytes, head.header.shard_bytes)?;
+        let data = if entry.condition == Condition::Damaged {
+            // The page cache may still have a shard that the disk has lost.
+            let image = self.read_uncached(id, entry, 0, entry.image_bytes);
+            image
+                .map_err(|error| self.unreadable(id, entry, &error))?
+                .slice(entry.head_bytes as usize..)
+        } else {
+            self.read(id, entry, entry.head_bytes, head.header.shard_bytes)?
+        };
         Ok(head.damaged_blocks(0, &data))
     }
 
@@ -731,6 +749,15 @@ impl Store {
             Place::Pack(record) => self.packs.read(record, offset, length),
         };
         read.map_err(|error| self.unreadable(id, entry, &error))
+    }
+
+    /// Reads whole blocks of an image from the disk itself, through a new descriptor.
+    fn read_uncached(&self, id: ShardId, entry: &Entry, at: u32, length: u32) -> io::Result<Bytes> {
+        let (path, start) = match entry.place {
+            Place::File { .. } => (files::path_of(id), 0),
+            Place::Pack(record) => (packs::path(record.segment), record.offset),
+        };
+        self.disk.open(&path, Access::Direct)?.read_uncached((start + at).into(), length as usize)
     }
 
     /// Checks that the shard's file or segment is long enough to contain it.
@@ -767,14 +794,18 @@ impl Store {
             self.remember_damage(id);
             return Refusal::Damaged;
         }
+        // The lock keeps the shard's recovery from being reported before its loss.
+        let mut lost = self.lost.lock();
         let before = self.index.write().mark(id, *seen, Condition::Damaged);
+        lost.extend((before == Some(Condition::Whole)).then_some(id));
+        drop(lost);
         match before {
             None => return Refusal::NotFound,
             Some(Condition::Whole) => {
                 // Always log the ID, so that an administrator can identify the shard later.
                 let ShardId { stripe, index } = id;
                 log::error!("shard {index} of stripe {stripe} is damaged, or some of it is gone");
-                self.lost.lock().push(id);
+                self.retry_later(Retry::Mark(id));
                 self.remember_damage(id);
                 self.damaged.fetch_add(1, Ordering::Relaxed);
                 metrics::DAMAGED.add(1);

@@ -15,7 +15,7 @@ pub(in crate::server) fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<
 }
 
 /// Like [`read`], but fails if the note cannot be read.
-pub(super) fn try_read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>> {
+pub(in crate::server) fn try_read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>> {
     let bytes = retry_read(|| {
         let file = disk.open(path, Access::Cached)?;
         let length = file.length()?.min(BYTES_MAX);
@@ -29,7 +29,10 @@ pub(super) fn try_read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>
 }
 
 /// Treats a note that the disk cannot read as missing.
-pub(super) fn unless_damaged<T>(path: &str, read: io::Result<Option<T>>) -> io::Result<Option<T>> {
+pub(in crate::server) fn unless_damaged<T>(
+    path: &str,
+    read: io::Result<Option<T>>,
+) -> io::Result<Option<T>> {
     match read {
         Err(error) if is_damage(&error) => {
             log::error!("the file {path} can no longer be read: {error}");

@@ -19,8 +19,10 @@
 //! * A segment's tally counts every live image and every append in progress. The segment is removed
 //!   only when both counts are zero. A segment that the scan could not read in full has no tally.
 //! * A new segment never replaces a file, even one that the scan has missed.
+//! * An image that may be a part of another one is never written to. Deleting it only removes it
+//!   from the index.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +30,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 
+use super::deletion::Stray;
 use super::group::GroupSync;
 use super::index::Record;
 use super::opened::keep_open;
@@ -56,6 +59,8 @@ pub(super) struct Packs {
     disk: Arc<dyn Disk>,
     cluster: ClusterId,
     state: Mutex<State>,
+    /// The images that may be embedded in others. Their segments have no tally.
+    unconfirmed: Mutex<BTreeSet<Record>>,
     open: Cache<u32, Arc<dyn DiskFile>>,
 }
 
@@ -98,7 +103,13 @@ struct Tally {
 impl Packs {
     /// Returns packs that can only be read until [`Self::adopt`] is called.
     pub(super) fn new(disk: Arc<dyn Disk>, cluster: ClusterId) -> Self {
-        Self { disk, cluster, state: Mutex::default(), open: keep_open(OPEN_MAX) }
+        Self {
+            disk,
+            cluster,
+            state: Mutex::default(),
+            unconfirmed: Mutex::default(),
+            open: keep_open(OPEN_MAX),
+        }
     }
 
     /// Takes over the segments that the scan found: their numbers, and how many images are alive in
@@ -111,12 +122,31 @@ impl Packs {
         *self.state.lock() = State { current: None, tallies: tallies.collect(), next_number };
     }
 
+    /// Returns true if all images of this segment are known.
+    pub(super) fn has_tally(&self, number: u32) -> bool {
+        self.state.lock().tallies.contains_key(&number)
+    }
+
+    /// Protects an image that may be embedded in another one from all writes.
+    pub(super) fn protect(&self, record: Record) {
+        self.unconfirmed.lock().insert(record);
+    }
+
+    /// Undoes [`Self::protect`], because the image has proved to be a real one.
+    pub(super) fn confirm(&self, record: Record) {
+        self.unconfirmed.lock().remove(&record);
+    }
+
+    fn is_protected(&self, record: &Record) -> bool {
+        self.unconfirmed.lock().contains(record)
+    }
+
     /// Stores an image; it is durable on return.
     pub(super) fn append(&self, image: &[u8]) -> Result<Record, WriteFailed> {
         let length = u32::try_from(image.len()).expect("small images come here");
         assert_eq!(length % BLOCK, 0, "an image must consist of whole blocks");
         let (writing, offset) =
-            self.reserve(length).map_err(|error| WriteFailed { error, is_undone: true })?;
+            self.reserve(length).map_err(|error| WriteFailed { error, stray: None })?;
         let record = Record { segment: writing.number, offset, length };
         let written = writing
             .file
@@ -124,7 +154,9 @@ impl Packs {
             .and_then(|()| writing.sync.run(|| writing.sync_file()))
             .map_err(|error| WriteFailed {
                 error,
-                is_undone: segment::kill(&*writing.file, &[record]).is_ok(),
+                stray: segment::kill(&*writing.file, &[record])
+                    .is_err()
+                    .then_some(Stray::Pack(record)),
             });
         self.finish(&writing, written.is_ok());
         written.map(|()| record)
@@ -150,8 +182,14 @@ impl Packs {
         let mut marked = Vec::new();
         for records in records.chunk_by(|a, b| a.segment == b.segment) {
             let number = records[0].segment;
-            let file = self.file(number);
-            match file.and_then(|file| segment::kill(&*file, records)) {
+            let writable =
+                Vec::from_iter(records.iter().copied().filter(|it| !self.is_protected(it)));
+            let killed = match self.file(number) {
+                // The whole segment was removed, which only has to become durable.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => self.disk.sync_dir(PACKS),
+                file => file.and_then(|file| segment::kill(&*file, &writable)),
+            };
+            match killed {
                 Ok(()) => marked.extend(records),
                 Err(error) => {
                     log::error!("{} cannot be changed: {error}", path(number));
@@ -172,7 +210,7 @@ impl Packs {
                 self.remove_segment(number);
                 continue;
             }
-            for record in records {
+            for record in records.iter().filter(|it| !self.is_protected(it)) {
                 let file = self.file(number);
                 let punched =
                     file.and_then(|f| f.punch(record.offset.into(), record.length.into()));

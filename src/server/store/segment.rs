@@ -17,7 +17,8 @@
 //! Images begin on block boundaries, so a damaged image does not affect the others: the scan
 //! advances block by block until it finds a valid header. (A damaged image could contain the bytes
 //! of a file that is itself a shard of this cluster. The scan takes those bytes for a shard. It is
-//! an exact copy, which the monitors will identify as garbage.)
+//! an exact copy, which the monitors will identify as garbage.) After an *unreadable* header,
+//! the outer image may well be intact, so the scan flags the images that could lie inside it.
 
 use std::io;
 use std::ops::Range;
@@ -27,6 +28,7 @@ use bytes::Bytes;
 use super::index::Record;
 use crate::codec::shard::{BadShard, DEAD_MARK, Head, Header};
 use crate::env::disk::{DiskFile, is_damage};
+use crate::env::is_small;
 use crate::types::ClusterId;
 use crate::types::limits::BLOCK;
 
@@ -58,6 +60,8 @@ pub(in crate::server) struct Image {
     /// The fixed part of the image's head.
     pub(in crate::server) header: Header,
     pub(in crate::server) state: ImageState,
+    /// True if this may be user data inside a small shard whose header could not be read.
+    pub(super) may_be_embedded: bool,
 }
 
 /// The condition of an image in a segment.
@@ -135,15 +139,17 @@ pub(in crate::server) fn scan(file: &dyn DiskFile, deep: bool) -> io::Result<Con
     }
     let deep = deep || !contents.is_sealed;
     let mut blocks = Blocks::new(file, end);
-    let mut at = 0;
+    let (mut at, mut unread_at) = (0, None);
     while let Some(next) = blocks.skip_hole(at) {
         at = next;
         let Some(bytes) = blocks.at(at)? else {
             contents.is_partly_unread = true;
             contents.add_debris(at);
+            unread_at = Some(at);
             at += block;
             continue;
         };
+        let may_be_embedded = unread_at.is_some_and(|unread| is_small(at - unread));
         match Header::parse(&bytes) {
             Ok(header) if at + u64::from(header.image_bytes()) <= end => {
                 let state = match examine(&blocks, at, &header, deep) {
@@ -153,7 +159,7 @@ pub(in crate::server) fn scan(file: &dyn DiskFile, deep: bool) -> io::Result<Con
                     }
                     state => state?,
                 };
-                contents.images.push(Image { offset: at, header, state });
+                contents.images.push(Image { offset: at, header, state, may_be_embedded });
                 at += u64::from(header.image_bytes());
             }
             parsed => {
@@ -166,7 +172,7 @@ pub(in crate::server) fn scan(file: &dyn DiskFile, deep: bool) -> io::Result<Con
                 {
                     let (have, need) = (end - at, u64::from(header.image_bytes()));
                     let state = ImageState::BadHead(BadShard::CutOff { have, need });
-                    contents.images.push(Image { offset: at, header, state });
+                    contents.images.push(Image { offset: at, header, state, may_be_embedded });
                 }
                 at += block;
             }

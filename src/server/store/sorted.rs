@@ -41,6 +41,11 @@ impl<T: Keyed> Sorted<T> {
         at.ok().map(|at| &self.chunks[chunk][at])
     }
 
+    /// Returns the item at this position in ascending order.
+    pub(super) fn nth(&self, position: usize) -> Option<&T> {
+        self.chunks.iter().flatten().nth(position)
+    }
+
     pub(super) fn last(&self) -> Option<&T> {
         self.chunks.last()?.last()
     }

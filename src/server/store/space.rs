@@ -35,6 +35,12 @@ const PLENTY_BYTES: u64 = 1 << 30;
 /// A fast server keeps one in this many bytes free, for the monitor and other programs.
 const FAST_RESERVE_SHARE: u64 = 5;
 
+/// This many inodes do not count as free. They are for notes, packs and the writes that clients
+/// have already accepted.
+const RESERVE_INODES: u64 = 64;
+/// The assumed length of a large shard, until the server has one.
+const USUAL_FILE_BYTES: u64 = 4 << 20;
+
 /// The configured limits on a server's space, in bytes.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Limits {
@@ -133,6 +139,12 @@ impl Capacity {
         };
         Ok(possible.min(self.limits.capacity.unwrap_or(u64::MAX)))
     }
+}
+
+/// Returns how many more bytes of large shards the filesystem has inodes for.
+pub(super) fn bytes_with_inodes(disk: &dyn Disk, mean_file_bytes: Option<u64>) -> io::Result<u64> {
+    let inodes = disk.free_inodes()?.unwrap_or(u64::MAX).saturating_sub(RESERVE_INODES);
+    Ok(inodes.saturating_mul(mean_file_bytes.unwrap_or(USUAL_FILE_BYTES)))
 }
 
 /// Returns the number of bytes that must stay free on the disk.

@@ -5,13 +5,13 @@
 
 use std::io;
 
-use super::{entry, id_of, if_possible, list, packed};
+use super::{Retry, entry, id_of, if_possible, list_or_retry, packed};
 use crate::codec::shard::BadShard;
 use crate::env::disk::{Access, Disk, is_damage};
 use crate::server::store::Store;
+use crate::server::store::deletion::Stray;
 use crate::server::store::files::{self, QUARANTINE, SHARDS, TEMPORARY};
 use crate::server::store::index::{Entry, Place};
-use crate::types::ClusterId;
 use crate::wire::shards::ShardId;
 
 pub(super) fn directories(disk: &dyn Disk) -> io::Result<Vec<String>> {
@@ -20,24 +20,34 @@ pub(super) fn directories(disk: &dyn Disk) -> io::Result<Vec<String>> {
 }
 
 /// Moves intact files back from the quarantine. A bad cable may have made them look unreadable.
-pub(super) fn take_back(disk: &dyn Disk, cluster: ClusterId) -> io::Result<()> {
-    for item in list(disk, QUARANTINE)? {
+pub(super) fn empty_quarantine(store: &Store) -> io::Result<()> {
+    for item in list_or_retry(store, QUARANTINE, Retry::Directory(QUARANTINE.to_owned()))? {
         let Some(id) = files::parse_name(&item.name) else { continue };
-        let (aside, path) = (files::quarantined_path_of(id), files::path_of(id));
-        let is_whole = matches!(examine(disk, cluster, &aside, id), Ok(Ok(_)));
-        // The shard may have been rebuilt meanwhile.
-        let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
-        if is_whole && disk.open(&path, Access::Cached).is_err_and(is_missing) {
-            log::info!("{aside} is whole: it is {path} again");
-            if_possible(disk.rename(&aside, &path))?;
+        if let Err(error) = take_back(store, id) {
+            log::warn!("{QUARANTINE}/{} stays there for now: {error}", item.name);
+            store.retry_later(Retry::File(id));
         }
+    }
+    Ok(())
+}
+
+/// Moves a file back from the quarantine if it is intact, unless the shard has a file again.
+pub(super) fn take_back(store: &Store, id: ShardId) -> io::Result<()> {
+    let (aside, path) = (files::quarantined_path_of(id), files::path_of(id));
+    match store.disk.open(&path, Access::Cached) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        opened => return opened.map(drop),
+    }
+    if examine(store, &aside, id)?.is_ok() {
+        store.disk.rename(&aside, &path)?;
+        log::info!("{aside} is whole: it is {path} again");
     }
     Ok(())
 }
 
 /// Adds a directory's shards to the index as unread, and syncs the directory.
 pub(super) fn list_directory(store: &Store, dir: &str) -> io::Result<()> {
-    for item in list(&*store.disk, dir)? {
+    for item in list_or_retry(store, dir, Retry::Directory(dir.to_owned()))? {
         let path = format!("{dir}/{}", item.name);
         if item.name.ends_with(TEMPORARY) {
             if_possible(store.disk.remove(&path))?;
@@ -52,13 +62,12 @@ pub(super) fn list_directory(store: &Store, dir: &str) -> io::Result<()> {
         match known {
             // The shard was put into a pack while the filesystem had damaged this file.
             Some(entry) if packed::is_intact(store, id, entry) => {
-                store.files.forget(id);
-                if_possible(store.disk.remove(&path))?;
+                if store.files.remove(&[id]).is_empty() {
+                    store.retry_later(Retry::File(id));
+                }
             }
             // This file may be the only intact copy.
-            Some(_) => {
-                store.unsure.lock().insert(id);
-            }
+            Some(_) => store.add_stray(id, Stray::File),
             None => {
                 store.index.write().insert(id, Entry::unread(Place::File { inode: item.inode }));
             }
@@ -69,14 +78,19 @@ pub(super) fn list_directory(store: &Store, dir: &str) -> io::Result<()> {
 
 /// Reads an unread shard's head into the index. Returns false if the file was quarantined instead.
 pub(super) fn read_head(store: &Store, id: ShardId, place: Place) -> io::Result<bool> {
-    let why = match open_by_name(store, id)? {
-        Ok(entry) => {
+    let why = match open_by_name(store, id) {
+        Ok(Ok(entry)) => {
             // Keep the inode number from the directory listing, which the next scan compares. On
             // some filesystems, it differs from the number that the file reports.
             store.index.write().insert(id, Entry { place, ..entry });
             return Ok(true);
         }
-        Err(why) => why,
+        Ok(Err(why)) => why,
+        Err(error) if is_damage(&error) || error.kind() == io::ErrorKind::NotFound => {
+            store.retry_later(Retry::File(id));
+            format!("{} ({error})", BadShard::Unreadable)
+        }
+        Err(error) => return Err(error),
     };
     let (disk, path) = (&store.disk, files::path_of(id));
     log::error!("{path} goes into {QUARANTINE}: {why}");
@@ -91,27 +105,30 @@ pub(super) fn read_head(store: &Store, id: ShardId, place: Place) -> io::Result<
     Ok(false)
 }
 
+/// Returns false if a shard's file differs from its cached entry. A read error is not a difference,
+/// because it may pass, and a scan without the cache takes hours.
+pub(super) fn agrees_with_cache(store: &Store, id: ShardId, cached: Entry) -> io::Result<bool> {
+    match open_by_name(store, id) {
+        Err(error) if is_damage(&error) => {
+            store.remember_damage(id);
+            Ok(true)
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        read => Ok(read?.is_ok_and(|read| Entry { place: cached.place, ..read } == cached)),
+    }
+}
+
 /// Describes a large shard from its file alone. The inner error says why the file is unusable.
 pub(in crate::server::store) fn open_by_name(
     store: &Store,
     id: ShardId,
 ) -> io::Result<Result<Entry, String>> {
-    match examine(&*store.disk, store.cluster, &files::path_of(id), id) {
-        Err(error) if is_damage(&error) || error.kind() == io::ErrorKind::NotFound => {
-            Ok(Err(format!("{} ({error})", BadShard::Unreadable)))
-        }
-        examined => examined,
-    }
+    examine(store, &files::path_of(id), id)
 }
 
 /// Reads the head of a large shard. The inner error says why the file is not that shard.
-fn examine(
-    disk: &dyn Disk,
-    cluster: ClusterId,
-    path: &str,
-    id: ShardId,
-) -> io::Result<Result<Entry, String>> {
-    let file = disk.open(path, Access::Cached)?;
+fn examine(store: &Store, path: &str, id: ShardId) -> io::Result<Result<Entry, String>> {
+    let file = store.disk.open(path, Access::Cached)?;
     let length = file.length()?;
     let head = match files::read_head(&*file, 0)? {
         Ok(head) => head,
@@ -123,7 +140,7 @@ fn examine(
     };
     let header = head.header;
     let need = u64::from(header.image_bytes());
-    Ok(if header.ident.cluster != cluster {
+    Ok(if header.ident.cluster != store.cluster {
         Err(format!("it belongs to cluster {}", header.ident.cluster))
     } else if id_of(&header) != id {
         Err("its name is another shard's".into())

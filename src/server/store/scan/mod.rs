@@ -12,7 +12,7 @@
 //! heads are read. The work comes in short steps, so that the caller can report its progress.
 //!
 //! Damage is contained: a file, segment or directory that the disk can no longer read, rename or
-//! write stays where it is, and its shards count as lost.
+//! write stays where it is, and its shards count as lost until a [`retry`] finds them.
 //!
 //! Everything is made durable before it is reported. A killed process may have left names, images
 //! and dead marks that are visible to programs but not yet on disk. A power cut could then lose a
@@ -22,6 +22,7 @@
 
 mod large;
 mod packed;
+mod retry;
 #[cfg(test)]
 mod tests;
 
@@ -31,6 +32,7 @@ use std::io;
 use bytes::Bytes;
 
 pub(super) use self::large::open_by_name;
+pub(super) use self::retry::{Retries, Retry};
 use super::index::{Condition, Entry, Place};
 use super::{Store, files, heads, packs, segment};
 use crate::codec::shard::{HEADER_BYTES, Header};
@@ -76,6 +78,8 @@ enum Work {
 pub(super) struct Found {
     /// The segments, and how many images are alive in each. A read error leaves that unknown.
     pub(super) segments: Vec<(u32, Option<u32>)>,
+    /// Packed images that may be embedded in others, and so must not displace any other copy.
+    pub(super) unconfirmed: Vec<(ShardId, Entry)>,
     /// Damaged shards that could still be identified by their file name or their header.
     pub(super) lost: Vec<ShardId>,
     /// The number of lost shards that were once intact.
@@ -85,7 +89,7 @@ pub(super) struct Found {
 impl Scan {
     /// Runs the part of the scan that must precede the registration, and returns the rest.
     pub(super) fn begin(store: &Store) -> io::Result<Option<Self>> {
-        let segments = packed::segments(&*store.disk)?;
+        let segments = packed::numbers(&list_or_retry(store, packs::PACKS, Retry::Packs)?);
         let total = segments.len() as u64;
         let scan = Self { work: Work::Packs(segments), done: 0, total, found: Found::default() };
         if store.note(FAILED)?.is_some() {
@@ -185,7 +189,7 @@ impl Scan {
                 in_parallel(some, |dir| large::list_directory(store, dir))?;
                 self.done += some.len() as u64;
             }
-            Work::Cache(reader) => match reader.read() {
+            Work::Cache(reader) => match retry_read(|| reader.read()) {
                 Ok(entries) => {
                     sometimes!("cached heads are loaded");
                     let mut index = store.index.write();
@@ -201,8 +205,7 @@ impl Scan {
             Work::Sample(all) => {
                 let some = &all[done..all.len().min(done + heads_per_step)];
                 let verdicts = in_parallel(some, |(id, cached)| {
-                    let read = open_by_name(store, *id)?;
-                    Ok(read.is_ok_and(|read| Entry { place: cached.place, ..read } == *cached))
+                    large::agrees_with_cache(store, *id, *cached)
                 })?;
                 self.done += some.len() as u64;
                 if verdicts.contains(&false) {
@@ -229,17 +232,24 @@ impl Scan {
 }
 
 fn directories_stage(store: &Store) -> io::Result<(Work, u64)> {
-    let disk = &*store.disk;
-    if_possible(files::make_directories(disk))?;
-    if_possible(disk.sync_dir(""))?;
-    large::take_back(disk, store.cluster)?;
-    let directories = large::directories(disk)?;
+    if_possible(store.files.make_all_directories())?;
+    large::empty_quarantine(store)?;
+    let directories = match large::directories(&*store.disk) {
+        Err(error) if is_damage(&error) => {
+            log::error!(
+                "{} cannot be listed, so its usual directories are tried: {error}",
+                files::SHARDS
+            );
+            (0..files::DIRECTORIES).map(files::directory).collect()
+        }
+        directories => directories?,
+    };
     let total = directories.len() as u64;
     Ok((Work::Directories(directories), total))
 }
 
 fn cache_stage(store: &Store) -> (Work, u64) {
-    match heads::Reader::open(&*store.disk, store.cluster) {
+    match retry_read(|| heads::Reader::open(&*store.disk, store.cluster)) {
         Ok(reader) => {
             let total = reader.length;
             (Work::Cache(reader), total)
@@ -315,7 +325,7 @@ pub(super) fn peek_cluster(disk: &dyn Disk) -> io::Result<Option<ClusterId>> {
             }
         }
     }
-    for number in packed::segments(disk)? {
+    for number in packed::numbers(&list(disk, packs::PACKS)?) {
         let first = read_first(disk, &packs::path(number), BLOCK.into())?;
         if let Some(cluster) = segment::parse_header(&first) {
             return Ok(Some(cluster));
@@ -338,11 +348,21 @@ fn read_first(disk: &dyn Disk, path: &str, bytes_max: u64) -> io::Result<Bytes> 
 
 /// Lists a directory. A damaged directory counts as empty.
 pub(super) fn list(disk: &dyn Disk, dir: &str) -> io::Result<Vec<DirItem>> {
+    list_or_else(disk, dir, || {})
+}
+
+/// Like [`list`], but also leaves a damaged directory to a later retry.
+fn list_or_retry(store: &Store, dir: &str, retry: Retry) -> io::Result<Vec<DirItem>> {
+    list_or_else(&*store.disk, dir, || store.retry_later(retry))
+}
+
+fn list_or_else(disk: &dyn Disk, dir: &str, if_damaged: impl FnOnce()) -> io::Result<Vec<DirItem>> {
     match retry_read(|| disk.list(dir)) {
         Err(error) if is_damage(&error) => {
             log::error!(
-                "{dir} cannot be read, so its shards are lost until you check the filesystem: {error}"
+                "{dir} cannot be read; if its shards stay lost, check the filesystem: {error}"
             );
+            if_damaged();
             Ok(Vec::new())
         }
         items => items,

@@ -6,20 +6,20 @@
 
 use std::io;
 
-use super::{Found, entry, id_of, if_possible, list};
+use super::{Found, Retry, entry, id_of, if_possible};
 use crate::codec::shard::BadShard;
-use crate::env::disk::{Access, Disk, is_damage};
+use crate::env::disk::{Access, DirItem, is_damage};
 use crate::env::sometimes;
+use crate::server::store::deletion::Stray;
 use crate::server::store::index::{Entry, Place, Record};
-use crate::server::store::packs::{self, PACKS};
+use crate::server::store::packs;
 use crate::server::store::segment::{self, ImageState};
 use crate::server::store::{Store, check_image};
 use crate::wire::shards::ShardId;
 
-/// Returns the numbers of all segments, in ascending order.
-pub(super) fn segments(disk: &dyn Disk) -> io::Result<Vec<u32>> {
-    let items = list(disk, PACKS)?;
-    Ok(items.iter().filter_map(|item| packs::parse_name(&item.name)).collect())
+/// Returns the numbers of the segments in a listing.
+pub(super) fn numbers(items: &[DirItem]) -> Vec<u32> {
+    items.iter().filter_map(|item| packs::parse_name(&item.name)).collect()
 }
 
 /// Adds a segment's shards to the index, marks its torn images as dead, and seals it.
@@ -38,8 +38,9 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
     let (file, contents) = match opened {
         Err(error) if is_damage(&error) => {
             log::error!(
-                "{path} cannot be read, so its shards are lost until you check the filesystem: {error}"
+                "{path} cannot be read; if its shards stay lost, check the filesystem: {error}"
             );
+            store.retry_later(Retry::Segment(number));
             // Record the segment anyway, so that its number is not reused.
             found.segments.push((number, None));
             return Ok(());
@@ -60,10 +61,14 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
             continue;
         }
         match &image.state {
+            ImageState::Whole(_) if image.may_be_embedded => {
+                store.packs.protect(record);
+                found.unconfirmed.push((id, entry(&image.header, Place::Pack(record))));
+            }
             ImageState::Dead => {}
             ImageState::Whole(_) => {
                 alive += 1;
-                match insert(store, id, entry(&image.header, Place::Pack(record)))? {
+                match insert(store, id, entry(&image.header, Place::Pack(record))) {
                     Some(dead) if dead.segment == number => alive -= 1,
                     Some(dead) => count_dead(found, dead),
                     None => {}
@@ -88,11 +93,16 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
         }
     }
     if contents.is_partly_unread {
+        store.retry_later(Retry::Segment(number));
         found.segments.push((number, None));
         return Ok(());
     }
-    if !torn.is_empty() {
-        if_possible(segment::kill(&*file, &torn))?;
+    if !torn.is_empty()
+        && let Err(error) = segment::kill(&*file, &torn)
+    {
+        // With a seal, the next scan would take the torn images for intact ones.
+        found.segments.push((number, Some(alive)));
+        return if_possible(Err(error));
     }
     if alive == 0 && !is_kept {
         return if_possible(disk.remove(&path));
@@ -110,22 +120,23 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
 
 /// Adds an image to the index. A shard is found twice if it was put again while it was damaged or
 /// unreadable. If one image proves intact, the other is marked as dead and returned.
-fn insert(store: &Store, id: ShardId, later: Entry) -> io::Result<Option<Record>> {
+fn insert(store: &Store, id: ShardId, later: Entry) -> Option<Record> {
     let earlier = store.index.read().get_any(id);
-    let (kept, spare) = match earlier {
-        None => (later, None),
-        Some(earlier) if is_intact(store, id, later) => (later, Some(earlier.place)),
-        Some(earlier) if is_intact(store, id, earlier) => (earlier, Some(later.place)),
-        Some(_) => {
-            store.unsure.lock().insert(id);
-            (later, None)
-        }
+    let (kept, spare, is_proven) = match earlier {
+        None => (later, None, false),
+        Some(earlier) if is_intact(store, id, later) => (later, Some(earlier), true),
+        Some(earlier) if is_intact(store, id, earlier) => (earlier, Some(later), true),
+        Some(earlier) => (later, Some(earlier), false),
     };
     store.index.write().insert(id, kept);
-    let Some(Place::Pack(record)) = spare else { return Ok(None) };
-    let file = store.disk.open(&packs::path(record.segment), Access::Cached);
-    if_possible(file.and_then(|file| segment::kill(&*file, &[record])))?;
-    Ok(Some(record))
+    let Place::Pack(record) = spare?.place else { return None };
+    let dead = if is_proven { store.packs.mark_dead(vec![record]).pop() } else { None };
+    // The scan may remove the segment, and an open descriptor would keep its space allocated.
+    store.packs.forget(record.segment);
+    if dead.is_none() {
+        store.add_stray(id, Stray::Pack(record));
+    }
+    dead
 }
 
 /// Subtracts an image from the count of a segment that has already been scanned.

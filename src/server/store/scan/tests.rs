@@ -375,6 +375,9 @@ fn a_file_is_not_removed_in_favour_of_a_damaged_packed_copy() {
     drop(open(&disk));
     disk.mend();
     disk.flip(&packs::path(0), LARGE / 2, 0);
-    assert_eq!(open(&disk).delete(&[id(1)]), [], "the file will bring the shard back");
-    assert_whole(&open(&disk), id(1), &image(1, LARGE));
+    let (store, other) = (open(&disk), disk.copy());
+    other.remove(&packs::path(0)).unwrap();
+    assert_whole(&open(&other), id(1), &image(1, LARGE));
+    assert_eq!(store.delete(&[id(1)]), [id(1)]);
+    assert_eq!(open(&disk).count(), 0, "a deletion removes both copies");
 }
