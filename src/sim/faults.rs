@@ -82,6 +82,8 @@ pub(super) enum Kind {
     HungDisk,
     /// Calls fail with EIO, but no stored byte is damaged. The page cache may have been emptied.
     Eio(DiskErrors),
+    /// Only a server's directory of packs fails with EIO, so a scan continues without it.
+    UnreadablePacks,
     /// The disk has free space, but no free inodes.
     NoInodes,
     /// A monitor cannot write its Raft log.
@@ -365,6 +367,10 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
                 }
             }
         }
+        Kind::UnreadablePacks => {
+            host.state.lock().has_disk_failed = true;
+            hardware.lock().disks.values().for_each(|disk| disk.break_dir("packs", libc::EIO));
+        }
         Kind::NoInodes => {
             host.state.lock().has_been_full = true;
             hardware.lock().disks.values().for_each(|disk| disk.limit_inodes(Some(0)));
@@ -426,6 +432,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
         Kind::SlowFlush(ms) => hardware.lock().flush_time -= Duration::from_millis(ms),
         Kind::HungDisk => hardware.lock().disk_hangs -= 1,
         Kind::Eio(_) => hardware.lock().disks.values().for_each(|disk| disk.set_errors(None)),
+        Kind::UnreadablePacks => hardware.lock().disks.values().for_each(SimDisk::mend),
         Kind::NoInodes => hardware.lock().disks.values().for_each(|disk| disk.limit_inodes(None)),
         Kind::StalledLog => hardware.lock().log_stalls -= 1,
         Kind::BeforeFlush(fault) => Box::pin(heal(host, fault.kind(), struck)).await,

@@ -18,11 +18,11 @@ use super::lasting::Lasting;
 use super::mount_setup::MountSetup;
 use super::programs::Spec;
 use crate::env::random::Random;
+use crate::env::sim::SeededRandom;
 use crate::env::sim::marks::{
     MARKS, MOVES_DOWN, PLACED, REBUILT, RECOVERS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
 };
 use crate::env::sim::net::Flaw;
-use crate::env::sim::{DiskErrors, SeededRandom};
 
 /// Faults begin within this time after the cluster is ready.
 pub(super) const FAULTS_MS: u64 = 20_000;
@@ -274,7 +274,7 @@ impl Weather<'_> {
             // restart finds out what is left on the disks.
             _ => {
                 let servers = &pick(random, &[vec![server], self.shape.all("server")]);
-                let kind = pick(random, &[disk, Eio(DiskErrors::Reads)]);
+                let kind = pick(random, &[disk, UnreadablePacks]);
                 let lasts_ms = pick(random, &[110, 1000, 6000]);
                 let mut faults =
                     vec![timed(Kill, servers, 0, 100), timed(kind, servers, 0, lasts_ms)];
