@@ -1,4 +1,4 @@
-//! Mock servers, which register, send heartbeats and list shards, but store nothing.
+//! Mock servers, which register, send heartbeats, list shards and answer pings, but store nothing.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use anyhow::bail;
 use okapifs::env::random::{Random, SystemRandom};
-use okapifs::env::system::rpc::Connection;
+use okapifs::env::system::load_credentials;
+use okapifs::env::system::rpc::{Connection, serve_echo};
 use okapifs::types::{Epoch, OpSeq, Program, ServerId, ShardHash};
+use okapifs::wire::encode;
 use okapifs::wire::metadata::{Request, Response};
 use okapifs::wire::servers::{Heartbeat, Inventory, Listing, Register, Scrubbed, Usage, Witnessed};
-use okapifs::wire::shards::ShardId;
+use okapifs::wire::shards::{self, ShardId};
 use parking_lot::Mutex;
 
 use crate::common::client::{call, connect};
@@ -21,7 +23,6 @@ const SHARDS_PER_PORTION: usize = 4096;
 const USAGE: Usage = Usage { used_bytes: 1 << 40, capacity_bytes: 20 << 40 };
 
 pub(crate) struct Mock {
-    /// Nothing listens there. The address only names the mock and its machine.
     pub(crate) address: String,
     pub(crate) domain: String,
     /// The directory with its certificate.
@@ -36,6 +37,17 @@ pub(crate) struct Mock {
 type Member = (ServerId, Epoch);
 
 impl Mock {
+    /// Answers the monitors' pings as a server does during its scan.
+    pub(crate) async fn answer_pings(self: Arc<Self>) {
+        let header = encode(&shards::Response::Refused(shards::Refusal::NoLeader));
+        let serving = async {
+            anyhow::Ok(serve_echo(&self.address, load_credentials(&self.home)?, header)?.1.await?)
+        };
+        if let Err(error) = serving.await {
+            println!("the mock at {} answers no pings: {error:#}", self.address);
+        }
+    }
+
     /// Serves until the mock is stopped. When a monitor fails, it continues with the next one.
     pub(crate) async fn run(self: Arc<Self>, monitors: Vec<String>) {
         // Spreads the heartbeats of all mocks over the interval.

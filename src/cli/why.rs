@@ -9,6 +9,7 @@ use anyhow::Context;
 use crate::host::config::{find, xattr};
 use crate::host::text::print;
 use crate::tools::admin::extents::{metadata, slice, slices};
+use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::safety::Safety;
 use crate::tools::admin::{self, Admin, payload, summary};
 use crate::types::{Ino, StripeRecord};
@@ -55,10 +56,12 @@ async fn explain(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Resu
     let asked = Request::Lost(stripes.keys().copied().collect());
     let lost = payload!(admin.ask(&asked).await?, Response::Lost)?;
     let lost: BTreeSet<ShardId> = lost.into_iter().collect();
-    let Status { servers, reasons: mut problems, .. } = admin.status().await?;
+    let fleet = Fleet::of(&admin).await?;
+    let doubted = fleet.doubted();
+    let Status { servers, reasons: mut problems, .. } = fleet.status;
     let scanning = servers.iter().filter(|server| server.scan().is_some());
     let scanning = scanning.map(|server| server.id).collect();
-    let mut safety = Safety::of(stripes.values(), parity, &placement, &lost, &scanning);
+    let mut safety = Safety::of(stripes.values(), parity, &placement, &lost, &scanning, &doubted);
     let name = file.display();
     if is_dirty {
         print::line(format_args!(

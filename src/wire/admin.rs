@@ -456,6 +456,15 @@ pub struct Overview {
     pub registry: Registry,
 }
 
+/// The kinds of the warnings about a server that is up, but whose shards do not count.
+pub(crate) const DISK_ERRORS: &str = "disk-errors";
+pub(crate) const SERVER_UNREACHABLE: &str = "server-unreachable";
+
+/// Returns an element of [`Overview::reason_keys`].
+pub(crate) fn reason_key(health: Health, kind: &str, subject: &str) -> String {
+    format!("{health:?} {kind} {subject:?}")
+}
+
 /// The progress of rebuilding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct RebuildStatus {

@@ -68,6 +68,8 @@ pub(crate) enum Request {
     LiftProtection { volume: VolumeId },
     /// Answered by [`Response::Recovery`]. Level 4.
     Recovery(recovery::Request),
+    /// Ping the storage server with this name. Answered by [`Response::Pinged`]. Level 6.
+    PingServer { server: String, address: String },
 }
 
 /// Identifies the original caller of a forwarded request.
@@ -129,6 +131,18 @@ pub(crate) enum Response {
     Parts(Vec<Part>),
     /// Level 4.
     Recovery(Box<recovery::Response>),
+    /// Level 6.
+    Pinged(Echo),
+}
+
+/// The result of a monitor's ping to a storage server.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub(crate) enum Echo {
+    Answered,
+    /// The server has answered that its disk is failing or dead.
+    BadDisk,
+    /// The text says why, and what to check.
+    Unanswered(String),
 }
 
 /// A monitor's description of itself.

@@ -38,7 +38,7 @@ pub(crate) enum Step {
     Web,
     /// Assess the health with one server down, two down, and one wiped.
     Degraded,
-    /// Do nothing for a minute.
+    /// Do nothing for a minute, while the servers probe their disks and the leader pings them.
     Idle,
     /// Append to a log, run `find`, and read the disk image.
     Workloads,

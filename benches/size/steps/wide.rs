@@ -31,6 +31,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     let (root, runtime) = (bench.cluster.root(), tokio::runtime::Runtime::new()?);
     let mocks = Vec::from_iter((0..SERVERS).map(|at| mock(&bench.cluster, at)));
     for mock in &mocks {
+        runtime.spawn(Arc::clone(mock).answer_pings());
         runtime.spawn(Arc::clone(mock).run(monitors(&root)?));
     }
     let registered = bench.cluster.wait_for_status("all mocks have registered", |status| {

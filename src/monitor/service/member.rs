@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::group::links::Links;
 use super::issuer::Issuer;
 use super::machine::TimedMachine;
 use super::vault::Vault;
+use crate::crypto::Credentials;
 use crate::env::steady::Steadiness;
 use crate::monitor::counted::CountedStore;
 use crate::types::{ClusterId, MonitorId};
@@ -17,6 +19,8 @@ use crate::types::{ClusterId, MonitorId};
 pub(crate) struct Member {
     pub(crate) id: MonitorId,
     pub(crate) cluster: ClusterId,
+    pub(crate) credentials: Credentials,
+    pub(crate) links: Links,
     pub(crate) issuer: Arc<Issuer>,
     pub(crate) vault: Arc<Vault>,
     /// Its store, with the counts of the shards on each server.

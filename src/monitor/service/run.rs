@@ -140,6 +140,8 @@ async fn serve(
     let member = Member {
         id,
         cluster: identity.id,
+        credentials: config.credentials.clone(),
+        links: peers.links.clone(),
         issuer,
         vault: Arc::clone(&peers.vault),
         counted,

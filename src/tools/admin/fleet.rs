@@ -10,8 +10,11 @@ use super::{Admin, payload, summary, tables};
 use crate::env::system::node;
 use crate::host::text::print;
 use crate::types::level::MACHINES_LEVEL;
-use crate::types::{DiskRoom, ServerId, ServerState};
-use crate::wire::admin::{Outlook, Overview, Request, Response, ServerStatus, Status};
+use crate::types::{DiskRoom, Health, ServerId, ServerState};
+use crate::wire::admin::{
+    DISK_ERRORS, Outlook, Overview, Request, Response, SERVER_UNREACHABLE, ServerStatus, Status,
+    reason_key,
+};
 use crate::wire::machines::{ID_PREFIX, Liveness, Machine};
 use crate::wire::registry::Registry;
 use crate::wire::servers::{Description, Drive};
@@ -46,6 +49,15 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
+    /// Returns the servers whose disks are failing, or that the monitors cannot reach.
+    pub(crate) fn doubted(&self) -> BTreeSet<ServerId> {
+        let warns = |kind, name| self.reason_keys.contains(&reason_key(Health::Warn, kind, name));
+        let servers = self.status.servers.iter();
+        let doubted = servers
+            .filter(|it| warns(DISK_ERRORS, &it.name) || warns(SERVER_UNREACHABLE, &it.name));
+        doubted.map(|server| server.id).collect()
+    }
+
     pub(crate) async fn of(admin: &Admin) -> anyhow::Result<Self> {
         if admin.level() < MACHINES_LEVEL {
             return Self::without_records(admin).await;

@@ -76,7 +76,7 @@ impl LossReport {
     pub(crate) fn explain(&self) {
         for name in &self.losses.unsure {
             print::line(format_args!(
-                "({name} has not reported its shards yet, so it was not counted: try again later)"
+                "({name} has yet to report its shards or to answer a ping, so it was not counted: try again later)"
             ));
         }
         list("could not be read, among others", &self.unreadable);

@@ -32,6 +32,7 @@ impl Safety {
         placement: &PlacementMap,
         lost: &BTreeSet<ShardId>,
         scanning: &BTreeSet<ServerId>,
+        doubted: &BTreeSet<ServerId>,
     ) -> Self {
         let entry = |id: ServerId| placement.servers.iter().find(|server| server.id == id);
         let is_up = |id: ServerId| entry(id).is_some_and(|server| server.state == ServerState::Up);
@@ -54,13 +55,15 @@ impl Safety {
                     } else if scanning.contains(&place.server) {
                         *safety.scanning.entry(place.server).or_default() += 1;
                         uncertain += 1;
+                    } else if doubted.contains(&place.server) {
+                        uncertain += 1;
                     }
                     continue;
                 }
                 missing += 1;
             }
             // A server in maintenance is still readable, but may be stopped at any moment. A
-            // scanning server may turn out to lack its shard.
+            // scanning or doubted server may turn out not to deliver its shard.
             let now = i32::from(stripe.width.parity) - missing;
             let spare = (now - uncertain).max(now.min(0));
             safety.stripes += 1;
@@ -160,27 +163,32 @@ mod tests {
     fn the_worst_stripe_counts() {
         let stripes = [stripe(1, [1, 2, 3, 4]), stripe(2, [1, 2, 3, 4])];
         let none = BTreeSet::new();
-        let all_well = Safety::of(stripes.iter(), 2, &placement(0), &none, &[].into());
+        let all_well = Safety::of(stripes.iter(), 2, &placement(0), &none, &[].into(), &[].into());
         assert_eq!(all_well.spare, Some(2));
         assert!(all_well.reasons(&placement(0)).is_empty());
         let damaged = BTreeSet::from([ShardId { stripe: StripeId(2), index: ShardIndex(0) }]);
-        let worse = Safety::of(stripes.iter(), 2, &placement(4), &damaged, &[].into());
+        let worse = Safety::of(stripes.iter(), 2, &placement(4), &damaged, &[].into(), &[].into());
         assert_eq!((worse.spare, worse.damaged), (Some(0), 1));
         assert_eq!(worse.reasons(&placement(4)).len(), 2);
         assert!(worse.sentence().starts_with("it cannot lose another server"));
         let mut announced = placement(4);
         announced.servers[0].duty = ServerDuty::Maintenance;
-        let spare =
-            |map: &PlacementMap| Safety::of(stripes.iter(), 2, map, &none, &[].into()).spare;
+        let spare = |map: &PlacementMap| {
+            Safety::of(stripes.iter(), 2, map, &none, &[].into(), &[].into()).spare
+        };
         assert_eq!(spare(&announced), Some(0), "one is away, and another may be at any moment");
         announced.servers[1].duty = ServerDuty::Maintenance;
         assert_eq!(spare(&announced), Some(0), "all of it can be read still");
-        let scanned = Safety::of(stripes.iter(), 2, &placement(0), &none, &[ServerId(4)].into());
+        let scanned =
+            Safety::of(stripes.iter(), 2, &placement(0), &none, &[ServerId(4)].into(), &[].into());
         assert_eq!(scanned.spare, all_well.spare.map(|spare| spare - 1));
         assert!(scanned.reasons(&placement(0))[0].contains("is scanning its disk"));
-        let narrow = Safety::of(stripes.iter(), 3, &placement(0), &none, &[].into());
+        let doubted =
+            Safety::of(stripes.iter(), 2, &placement(0), &none, &[].into(), &[ServerId(4)].into());
+        assert_eq!(doubted.spare, scanned.spare);
+        let narrow = Safety::of(stripes.iter(), 3, &placement(0), &none, &[].into(), &[].into());
         assert!(narrow.reasons(&placement(0))[0].starts_with("2 stripes with less parity"));
-        let bare = Safety::of(stripes.iter(), 0, &placement(0), &none, &[].into());
+        let bare = Safety::of(stripes.iter(), 0, &placement(0), &none, &[].into(), &[].into());
         assert!(bare.reasons(&placement(0))[0].starts_with("its volume asks for no parity"));
     }
 }

@@ -44,7 +44,7 @@ pub(crate) fn spare(
     // A server can fail without the monitor beside it.
     let (votes, vital) = match what == "server" || machines.len() < 2 {
         true => (data, Vec::new()),
-        false => votes_to_spare(status, machines),
+        false => votes_to_spare(status, machines, outlook),
     };
     let survived = format!("the data would survive the loss of {}", counted(data as u64, what));
     let sentence = match votes {
@@ -67,7 +67,11 @@ fn is_relied_on(server: &ServerStatus) -> bool {
 
 /// Returns how many failure domains can fail with a majority of the monitors left, and the names of
 /// the domains that cannot fail even alone.
-fn votes_to_spare<'a>(status: &Status, machines: &[Machine<'a>]) -> (usize, Vec<&'a str>) {
+fn votes_to_spare<'a>(
+    status: &Status,
+    machines: &[Machine<'a>],
+    outlook: Option<&Outlook>,
+) -> (usize, Vec<&'a str>) {
     let mut votes: BTreeMap<&str, usize> = BTreeMap::new();
     for machine in machines {
         let server = machine.servers.iter().find(|one| is_relied_on(one));
@@ -77,6 +81,8 @@ fn votes_to_spare<'a>(status: &Status, machines: &[Machine<'a>]) -> (usize, Vec<
     }
     let voters = status.monitors.iter().filter(|one| one.role != MonitorRole::Learner).count();
     let margin = votes.values().sum::<usize>().saturating_sub(voters / 2 + 1);
+    // Only the leader knows of voters that answer, but are far behind.
+    let margin = outlook.map_or(margin, |outlook| margin.min(outlook.monitors_to_spare.into()));
     let vital = votes.iter().filter(|(_, count)| **count > margin).map(|(name, _)| *name).collect();
     let mut counts: Vec<usize> = votes.into_values().collect();
     counts.sort_unstable_by(|left, right| right.cmp(left));

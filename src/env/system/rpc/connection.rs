@@ -19,7 +19,7 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use super::errors::{CallError, ConnectError, Target};
 use super::link::{Duplex, Link, ReceiveError, Stream, buffered, encrypted};
 use super::{clock_step, hello, local, socket};
-use crate::crypto::{Credentials, Invited, Role};
+use crate::crypto::{Credentials, Invited, Peer, Role};
 use crate::env::task;
 use crate::types::{ClusterId, Incarnation, Levels, Timestamp};
 use crate::wire::frame::{FrameError, Kind};
@@ -41,8 +41,9 @@ struct Inner {
 }
 
 /// The result of the handshake.
-#[derive(Clone, Copy)]
 struct Agreed {
+    /// The holder of the other end's certificate. A guest does not record it.
+    peer: Option<Peer>,
     level: u32,
     incarnation: Incarnation,
 }
@@ -155,6 +156,11 @@ impl Connection {
         self.0.agreed.level
     }
 
+    /// Returns true if the other end has shown the certificate of the member with this name.
+    pub(crate) fn leads_to(&self, name: &str) -> bool {
+        matches!(&self.0.agreed.peer, Some(Peer::Member(peer)) if peer.name == name)
+    }
+
     /// Resolves when the connection is gone.
     pub async fn closed(&self) {
         self.0.link.closed().await;
@@ -227,9 +233,13 @@ async fn greet(
         let failed = |error| target.failed(&error);
         let name = target.expect.server_name(target.cluster);
         let hello = || hello(target.cluster, incarnation, credentials.now());
+        let peer_of = |session: &rustls::ClientConnection| {
+            Peer::of_certificates(session.peer_certificates(), credentials.now()).ok()
+        };
         if let Some(unix) = local::connect(address).await {
             let mut tls = connector.connect(name.clone(), unix).await.map_err(failed)?;
             let agreed = say_hello(target, &mut tls, hello()).await?;
+            let agreed = Agreed { peer: peer_of(tls.get_ref().1), ..agreed };
             match local::leave_tls(tls).await {
                 Ok(stream) => return Ok((stream, agreed)),
                 Err(error) => {
@@ -240,6 +250,7 @@ async fn greet(
         let mut tls =
             connector.connect(name, dial(target, address).await?).await.map_err(failed)?;
         let agreed = say_hello(target, &mut tls, hello()).await?;
+        let agreed = Agreed { peer: peer_of(tls.get_ref().1), ..agreed };
         Ok((encrypted(tls.into()), agreed))
     })
     .await
@@ -332,7 +343,7 @@ async fn first_success<T>(
 fn accepted(target: Target<'_>, hello: &Hello, welcome: Welcome) -> Result<Agreed, ConnectError> {
     let address = target.address.to_owned();
     match welcome {
-        Welcome::Accepted { level, incarnation } => Ok(Agreed { level, incarnation }),
+        Welcome::Accepted { level, incarnation } => Ok(Agreed { peer: None, level, incarnation }),
         Welcome::OtherLevels { ours } => {
             Err(ConnectError::OtherLevels { address, ours: hello.levels, theirs: ours })
         }

@@ -36,6 +36,7 @@
 mod bound;
 mod clock_step;
 mod connection;
+mod echo;
 mod errors;
 mod hello;
 mod limited_log;
@@ -50,6 +51,7 @@ mod tests;
 use std::time::Duration;
 
 pub use connection::Connection;
+pub use echo::serve_echo;
 pub(crate) use errors::{BindError, CallError, ConnectError};
 pub(crate) use limited_log::LimitedLog;
 pub(crate) use listener::{Answer, Caller, Guest, Listener, Service};

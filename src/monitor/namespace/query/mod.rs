@@ -56,8 +56,9 @@ pub(crate) use super::retention::{days, history_since, superfluous};
 pub(crate) use super::sweep::to_sweep;
 pub use cluster::doomed;
 pub(crate) use cluster::{
-    cluster, description, descriptions, drive, drives, events, evicted, evicted_mounts, goodbye, is_orphan,
-    is_quick_to_free, monitors, old_replies, op_seq, orphans, server, servers, session, sessions,
+    cluster, description, descriptions, drive, drives, events, evicted, evicted_mounts, goodbye,
+    is_orphan, is_quick_to_free, monitors, old_replies, op_seq, orphans, server, servers, session,
+    sessions,
 };
 pub(crate) use compaction::{ChangedStripes, Scope, find_compaction_in, lowers_parity};
 pub use compaction::{Item, Looked, Outlook, find_compaction};

@@ -7,5 +7,6 @@ pub(crate) mod members;
 pub(crate) mod part_files;
 pub(crate) mod parts;
 pub(crate) mod peers;
+pub(crate) mod ping;
 pub(crate) mod restart;
 pub(crate) mod retirement;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::links::Links;
 use super::part_files;
+use super::ping::ping;
 use crate::crypto::Credentials;
 use crate::env::clock::Clock;
 use crate::env::system::{credentials, node};
@@ -103,6 +104,10 @@ impl Peers {
                     Err(_) => self.not_leader(),
                 }
             }
+            Request::PingServer { server, address } => match self.removed(name) {
+                Some(removed) => removed,
+                None => Response::Pinged(ping(&self.credentials, &server, &address).await),
+            },
             // The `Dispatcher` sends these here only if this monitor has no state yet, and so
             // cannot lead, or if the sender was removed and may no longer forward calls.
             Request::Forward(_) | Request::ForwardClosed { .. } | Request::ForwardGuest { .. } => {

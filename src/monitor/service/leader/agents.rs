@@ -9,7 +9,9 @@ use crate::monitor::namespace::trust::Fact;
 use crate::types::ServerId;
 use crate::types::level::NODE_LEVEL;
 use crate::wire::machines::Machine;
-use crate::wire::metadata::{AgentHeartbeat, AgentReport, NodeHeartbeat, Refusal, Response};
+use crate::wire::metadata::{
+    Absence, AgentHeartbeat, AgentReport, NodeHeartbeat, Refusal, Response,
+};
 use crate::wire::registry::{FIRST_MACHINE, Registry, machine_of_agent};
 
 /// The leader keeps at most this many troubles per agent, and `TEXT_MAX` characters of each text.
@@ -80,16 +82,22 @@ impl Leadership {
         let NodeHeartbeat { is_standby, absent, .. } = heartbeat;
         let (id, now) = (machine_of_agent(&agent.name), self.clock.monotonic());
         self.state.lock().agents.heard(id, now);
+        let absence = |member: &str| absent.iter().rfind(|it| it.0 == member).map(|it| &it.1);
+        let mut without_disk = Vec::new();
         if !absent.is_empty() && !self.state.lock().agents.is_cloned(id, now) {
             let members = self.members("")?;
             // A server that has moved is its new agent's concern.
-            let own = members.machines().into_iter().filter(|machine| machine.id == id);
-            for server in own.flat_map(|machine| machine.servers) {
-                if let Some((_, absence)) = absent.iter().rfind(|(name, _)| *name == server.name) {
+            let own = members.machines().into_iter().find(|it| it.id == id).unwrap_or_default();
+            for server in own.servers {
+                if let Some(absence) = absence(&server.name) {
                     self.state.lock().servers.told_absent(server.id, absence.clone());
                 }
             }
+            let has_failed = |name| absence(name).is_some_and(Absence::is_disk_failure);
+            without_disk
+                .extend(own.monitors.iter().filter(|it| has_failed(&it.name)).map(|it| it.id));
         }
+        self.state.lock().agents.set_monitors_without_disk(id, without_disk);
         self.agent_heartbeat(agent, AgentHeartbeat { is_standby })
     }
 

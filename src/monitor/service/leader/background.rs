@@ -45,6 +45,7 @@ pub(crate) async fn run(leader: Arc<Leadership>) {
         () = forget_evicted(&leader) => {}
         () = standby::run(&leader) => {}
         () = rebuild::run(&leader) => {}
+        () = leader.ping_servers() => {}
         () = leader.walk_stripes() => {}
         () = list_closed(&leader) => {}
         () = events::run(&leader) => {}

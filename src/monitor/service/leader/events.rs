@@ -86,12 +86,19 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
         let (machine, is_heard) = (machine_of(&server.name), state.servers.is_heard(*id));
         let away =
             state.servers.away_since(*id).map(|_| (EventKind::ServerAway, "it shut down cleanly"));
-        match away.or(presence(state.servers.state(*id), is_heard)) {
+        let lacks_disk = state.servers.runs_without_disk(*id);
+        let presence = match presence(state.servers.state(*id), is_heard) {
+            Some((kind @ EventKind::ServerDown, _)) if lacks_disk => {
+                Some((kind, "its disk has failed"))
+            }
+            other => other,
+        };
+        match away.or(presence) {
             Some(presence) if server.class == StorageClass::LENT => {
                 others.push(now(&server.name, presence));
             }
-            // The agent reports why the server is not running, so the machine is up.
-            Some(presence) if state.servers.absence(*id).is_some() => {
+            // The server or its agent has explained the silence, so the machine is up.
+            Some(presence) if lacks_disk || state.servers.absence(*id).is_some() => {
                 by_machine
                     .entry(machine)
                     .or_default()

@@ -42,6 +42,8 @@ use crate::wire::metadata::Refusal;
 
 pub(crate) struct Leadership {
     pub(crate) term: u64,
+    /// The last log entry that this monitor had applied when the leadership began.
+    pub(crate) first_applied: u64,
     pub(crate) member: Arc<Member>,
     pub(crate) store: Arc<dyn Store>,
     /// The same store, with a record of its recent changes.
@@ -60,6 +62,8 @@ pub(crate) struct Leadership {
     pub(crate) removed_at: Mutex<Duration>,
     /// Notified when sessions may have begun to close without a request to close them.
     pub(crate) closing: Notify,
+    /// Notified when a server has registered.
+    pub(crate) ping_wanted: Notify,
     /// Notified when a caller needs a walk over the stripes.
     pub(crate) walk_wanted: Notify,
     /// Wakes those callers when a walk has ended.
@@ -96,6 +100,7 @@ impl Leadership {
         Ok(Self {
             last_level: Mutex::new((query::level(&*store)?, None)),
             term,
+            first_applied: consensus.group().applied,
             member,
             store,
             recorder,
@@ -107,6 +112,7 @@ impl Leadership {
             is_read_only: AtomicBool::new(is_read_only),
             removed_at: Mutex::default(),
             closing: Notify::new(),
+            ping_wanted: Notify::new(),
             walk_wanted: Notify::new(),
             walk_ended: Notify::new(),
             refusals: LimitedLog::default(),

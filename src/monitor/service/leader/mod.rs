@@ -8,7 +8,7 @@
 //! |---|---|
 //! | [`serve`] | routing of requests |
 //! | [`clients`] | sessions, changes, queries, recalls, file locks |
-//! | [`storage`] | storage servers: heartbeats, rebuilding, compaction, metadata backups |
+//! | [`storage`] | storage servers: heartbeats, pings, rebuilding, compaction, metadata backups |
 //! | [`admin`] | `okapifs status` and the other administrative commands |
 //! | [`access`] | certificates, policies, tickets |
 //! | [`background`] | periodic tasks: evictions, freeing |

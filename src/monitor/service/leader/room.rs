@@ -100,7 +100,15 @@ mod tests {
     fn group(mine: DiskRoom, others: &[(u64, DiskRoom)]) -> Group {
         let ids = (2..).map(MonitorId);
         let heard = |(id, (silent, room)): (MonitorId, &(u64, DiskRoom))| {
-            (id, Heard { applied: 1, silent: Duration::from_secs(*silent), room: *room })
+            (
+                id,
+                Heard {
+                    applied: 1,
+                    behind: Duration::ZERO,
+                    silent: Duration::from_secs(*silent),
+                    room: *room,
+                },
+            )
         };
         Group {
             voters: vec![(1..=others.len() as u64 + 1).map(MonitorId).collect()],

@@ -46,7 +46,6 @@ use crate::types::{
     Codec, DataVersion, Epoch, Errno, FileKind, Ino, Program, ServerId, SessionId, ShardHash,
     ShardPlace, Slot, SlotSeq, StripeId, StripePiece, StripeRecord, Timestamp,
 };
-use crate::wire::{admin, shards};
 use crate::wire::leases::{Aftermath, GiveBack};
 use crate::wire::metadata::{Attach, ClientInfo, Notice, Renew, Request, Response};
 use crate::wire::mutations::{
@@ -54,6 +53,7 @@ use crate::wire::mutations::{
 };
 use crate::wire::queries::{Answer, Query};
 use crate::wire::servers::{Heartbeat, HeartbeatReply, Register, Scrubbed, Usage, Witnessed};
+use crate::wire::{admin, shards};
 use crate::wire::{decode, encode};
 
 const LONG: Duration = Duration::from_secs(30);
@@ -322,7 +322,8 @@ async fn server(cluster: &Cluster, at: &Running, name: &str) -> (Peer, ServerId,
     let credentials = cluster.credentials(Role::Server, name);
     let (address, serving) = serve_echo("127.0.0.1:0", credentials, starting).unwrap();
     task::spawn(async { serving.await.unwrap() });
-    let register = Register { address: address.to_string(), ..register(name, Witnessed::default()) };
+    let register =
+        Register { address: address.to_string(), ..register(name, Witnessed::default()) };
     let Response::Registered(done) = peer.call(&Request::Register(register)).await else {
         panic!("not registered");
     };

@@ -9,9 +9,9 @@ use tokio::time::sleep;
 use crate::env::random::Random;
 use crate::env::sim::{marks, world};
 use crate::sim::checks;
+use crate::sim::choices::pick;
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::faults::{Fault, FlushFault, Kind};
-use crate::sim::plan::pick;
 use crate::sim::run::{scenario, under_load};
 
 const THREE: [&str; 3] = ["monitor-1", "monitor-2", "monitor-3"];

@@ -10,6 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::losses::Doubts;
 use crate::monitor::counted::View;
 use crate::monitor::namespace::query::{self, Exposure, Figures, Outage, StripeWalk};
 use crate::monitor::service::leader::Leadership;
@@ -32,6 +33,9 @@ pub(super) struct Estimate {
     /// If false, the figures are [bounds](Figures::bounds), and the unreadable stripes are those
     /// that an earlier walk has found.
     pub(super) is_exact: bool,
+    /// True if this monitor is still counting the stripes, and so does not know their parity. The
+    /// figures then have all stripes at risk, and no domain to spare.
+    pub(super) is_counting: bool,
 }
 
 impl Leadership {
@@ -47,15 +51,19 @@ impl Leadership {
         };
         let asked = outage.clone();
         let counted = self.on_view(move |View { state, counts }| {
-            let exact = Exposure::from_counts(&*state, counts.as_deref(), &asked)?;
-            let figures = match &exact {
+            let exposure = Exposure::from_counts(&*state, counts.as_deref(), &asked)?;
+            let figures = match &exposure {
                 Some(exposure) => exposure.figures(),
                 None => Figures::bounds(&*state, counts.as_deref(), &asked)?,
             };
-            Ok((Estimate { figures, is_exact: exact.is_some() }, query::op_seq(&*state)?))
+            let is_counting = counts.is_none() && figures.stripes.total > 0;
+            let needs_walk = exposure.is_none();
+            let estimate = Estimate { figures, is_exact: !needs_walk && !is_counting, is_counting };
+            Ok((estimate, needs_walk, query::op_seq(&*state)?))
         });
-        let (mut estimate, latest) = counted.await?;
-        if estimate.is_exact {
+        let (mut estimate, needs_walk, latest) = counted.await?;
+        // A walk only for the stripes' parity would end later than the count that is under way.
+        if !needs_walk {
             return Ok(estimate);
         }
         let unchanged = {
@@ -67,10 +75,27 @@ impl Leadership {
             known => known,
         };
         if let Some(figures) = walked {
-            return Ok(Estimate { figures, is_exact: true });
+            return Ok(Estimate { figures, is_exact: true, is_counting: false });
         }
         let stripes = &mut estimate.figures.stripes;
         stripes.unreadable = self.state.lock().walks.unreadable(&outage).min(stripes.at_risk);
+        Ok(estimate)
+    }
+
+    /// Like [`Self::estimate`], but the stripes on doubted servers are at risk too. They never
+    /// count as unreadable, because mounts may still be able to read from those servers.
+    pub(super) async fn estimate_with_doubts(
+        &self,
+        absent: BTreeSet<ServerId>,
+        deadline: Duration,
+    ) -> Result<Estimate, Refusal> {
+        let with_doubted = &absent | &self.state.lock().servers.doubted();
+        let has_doubts = with_doubted != absent;
+        let mut estimate = self.estimate(with_doubted, deadline).await?;
+        if has_doubts && (estimate.figures.stripes.unreadable > 0 || !estimate.is_exact) {
+            let certain = self.estimate(absent, deadline).await?.figures.stripes;
+            estimate.figures.stripes.unreadable = certain.unreadable;
+        }
         Ok(estimate)
     }
 
@@ -103,13 +128,14 @@ impl Leadership {
     pub(super) async fn exact_losses(
         &self,
         named: &[ServerId],
+        doubts: Doubts,
         waiter: &mut Waiter,
         deadline: Duration,
     ) -> Result<Losses, Refusal> {
         let mut earlier: Option<Outage> = None;
         loop {
             let walk_ended = self.walk_ended.notified();
-            let (outage, unsure) = self.assumed_outage(named)?;
+            let (outage, unsure) = self.assumed_outage(named, doubts)?;
             if let Some(losses) = self.counted_losses(outage.clone()).await? {
                 return Ok(Losses { unsure, ..losses });
             }
@@ -170,9 +196,10 @@ impl Leadership {
         loop {
             let new = {
                 let state = &mut *self.state.lock();
-                let absent = state.servers.not_counted_on().into_iter();
+                let absent =
+                    state.servers.not_counted_on().into_iter().chain(state.servers.doubted());
                 let present =
-                    state.servers.outage(absent.chain(state.servers.unlisted()).collect());
+                    state.servers.outage(absent.chain(state.servers.unconfirmed()).collect());
                 state.walks.forget_unwanted(&present, self.clock.monotonic());
                 state.walks.take_new()
             };

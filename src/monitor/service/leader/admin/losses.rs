@@ -3,7 +3,7 @@
 //!
 //! Everything that is unavailable, or may become so at any moment, is counted together:
 //! unresponsive servers, servers in maintenance (the administrator may stop them without asking
-//! again), servers that have not yet listed their shards, and shards that are known to be damaged.
+//! again), servers that have not yet listed their shards, doubted servers, and damaged shards.
 //! If two commands would each be safe alone, the check for the second takes the first into account.
 //! Lent servers share no stripe with other servers, so their absence counts only if the request
 //! concerns a lent server.
@@ -28,6 +28,13 @@ use crate::wire::metadata::Refusal;
 /// How long to wait for servers that have not yet listed their shards.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Whether a calculation counts the doubted servers as absent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Doubts {
+    Heeded,
+    Ignored,
+}
+
 impl Leadership {
     /// Returns the losses that would result if the named servers were absent too.
     pub(crate) async fn losses(
@@ -39,18 +46,18 @@ impl Leadership {
         let named = self.servers_named(names)?;
         let mut waiter = self.state.lock().walks.waiter(origin, &named);
         self.wait_for_reports().await?;
-        let losses = self.exact_losses(&named, &mut waiter, deadline).await?;
-        self.with_writes(&named, losses)
+        let losses = self.exact_losses(&named, Doubts::Heeded, &mut waiter, deadline).await?;
+        self.with_writes(&named, Doubts::Heeded, losses)
     }
 
     fn servers_named(&self, names: &[String]) -> Result<Vec<ServerId>, Refusal> {
         names.iter().map(|name| self.server_named(name)).collect()
     }
 
-    /// Waits briefly for the servers' shard listings, which are incomplete just after an election
-    /// or a server's start.
+    /// Waits briefly for the servers' shard listings and pings, which are incomplete just after an
+    /// election or a server's start.
     async fn wait_for_reports(&self) -> Result<(), Refusal> {
-        let all = || self.state.lock().servers.unlisted().next().is_none();
+        let all = || self.state.lock().servers.unconfirmed().is_empty();
         let reported = self.wait_until(|| Ok(all().then_some(())));
         tokio::time::timeout(REPORT_TIMEOUT, reported).await.unwrap_or(Ok(()))
     }
@@ -61,15 +68,16 @@ impl Leadership {
     }
 
     /// Returns the outage that a command must expect if it stops the named servers. Also returns
-    /// the names of the servers in it that have yet to list their shards.
+    /// the names of the servers in it that have yet to list their shards or to answer a ping.
     pub(super) fn assumed_outage(
         &self,
         named: &[ServerId],
+        doubts: Doubts,
     ) -> Result<(Outage, Vec<String>), Refusal> {
         let (outage, unlisted) = {
             let servers = &self.state.lock().servers;
             let (mut away, unlisted) =
-                (not_counted_on(servers, named), Vec::from_iter(servers.unlisted()));
+                (not_counted_on(servers, named, doubts), Vec::from_iter(servers.unconfirmed()));
             away.extend(&unlisted);
             (servers.outage(away), unlisted)
         };
@@ -77,21 +85,27 @@ impl Leadership {
     }
 
     /// Adds the volumes that would accept no writes without the named servers.
-    fn with_writes(&self, named: &[ServerId], losses: Losses) -> Result<Losses, Refusal> {
+    fn with_writes(
+        &self,
+        named: &[ServerId],
+        doubts: Doubts,
+        losses: Losses,
+    ) -> Result<Losses, Refusal> {
         let (waiting, full) = {
             let state = self.state.lock();
+            let unwritable = [named, &doubted(&state.servers, named, doubts)].concat();
             // Commands raise no objection for a volume whose writes already wait. So a volume that
             // waits only for a scan must not count as waiting already.
             let mut waiting: Vec<VolumeId> = match named {
-                [] => state.servers.volumes_waiting_after_scans().collect(),
-                _ => state.servers.volumes_waiting(named).collect(),
+                [] => state.servers.volumes_waiting_after_scans(&unwritable).collect(),
+                _ => state.servers.volumes_waiting(&unwritable).collect(),
             };
             if !named.is_empty() && !state.servers.any_is_lent(named) {
                 let volumes = state.servers.volumes().iter();
                 let lent = volumes.filter(|volume| volume.class == StorageClass::LENT);
                 lent.for_each(|lent| waiting.retain(|volume| *volume != lent.id));
             }
-            let full: Vec<VolumeId> = state.servers.volumes_full(named).collect();
+            let full: Vec<VolumeId> = state.servers.volumes_full(&unwritable).collect();
             (waiting, full)
         };
         let paths = |volumes: Vec<VolumeId>| -> Result<Vec<String>, Refusal> {
@@ -104,10 +118,17 @@ impl Leadership {
     /// Returns how many more failures the cluster could survive without the named servers.
     pub(crate) async fn outlook(&self, names: &[String]) -> Result<Outlook, Refusal> {
         let named = self.servers_named(names)?;
-        let away = not_counted_on(&self.state.lock().servers, &named);
+        let away = not_counted_on(&self.state.lock().servers, &named, Doubts::Heeded);
         let estimate = self.estimate(away, self.clock.monotonic() + STATUS_PATIENCE).await?;
-        let snapshot = self.snapshot("").await?;
-        let unlisted = Vec::from_iter(self.state.lock().servers.unlisted());
+        let mut snapshot = self.snapshot("").await?;
+        // A new leader does not know for how long a monitor has been behind.
+        let unproven = snapshot.monitors.iter().filter(|one| one.applied < self.first_applied);
+        snapshot.monitors_behind.extend(unproven.map(|one| one.id));
+        let unconfirmed = Vec::from_iter(self.state.lock().servers.unconfirmed());
+        let mut unsure = self.names_of(&unconfirmed)?;
+        if estimate.is_counting {
+            unsure.push(self.member.credentials.identity().name.clone());
+        }
         let is_crowded = self.state.lock().rebuild.has_crowds();
         let volume = |volume: &health::Volume| {
             let space = self.space(volume.entry.id.directory())?;
@@ -132,11 +153,10 @@ impl Leadership {
         Ok(Outlook {
             // Where two shards of a stripe are in one domain, they are lost together.
             domains_to_spare: estimate.figures.to_spare.saturating_sub(is_crowded.into()),
-            monitors_to_spare: u8::try_from(health::to_spare(&snapshot.monitors))
-                .unwrap_or(u8::MAX),
+            monitors_to_spare: u8::try_from(health::to_spare(&snapshot)).unwrap_or(u8::MAX),
             monitors_beside: health::needed_beside(&snapshot, names),
             volumes: volumes?.into_iter().flatten().collect(),
-            unsure: self.names_of(&unlisted)?,
+            unsure,
             away: self.away()?,
         })
     }
@@ -236,25 +256,46 @@ impl Leadership {
         }
         let deadline = self.clock.monotonic() + REQUEST_PATIENCE;
         self.wait_for_reports().await?;
-        let (mut now, mut without) = (Losses::default(), Losses::default());
         // With any other change, the server's shards stay readable.
+        let mut waiter = None;
         if changes.duty == Some(ServerDuty::Maintenance) {
             let origin = origin.ok_or(Refusal::Forbidden)?;
-            let mut waiter = self.state.lock().walks.waiter(origin, &[server]);
-            now = self.exact_losses(&[], &mut waiter, deadline).await?;
-            without = self.exact_losses(&[server], &mut waiter, deadline).await?;
+            waiter = Some(self.state.lock().walks.waiter(origin, &[server]));
         }
-        let (now, without) = (self.with_writes(&[], now)?, self.with_writes(&[server], without)?);
-        Ok(without.objection_to(name, changes, &now))
+        // Losses that exist already are excused, so a doubt could also hide an objection.
+        for doubts in [Doubts::Heeded, Doubts::Ignored] {
+            let (mut now, mut without) = (Losses::default(), Losses::default());
+            if let Some(waiter) = &mut waiter {
+                now = self.exact_losses(&[], doubts, waiter, deadline).await?;
+                without = self.exact_losses(&[server], doubts, waiter, deadline).await?;
+            }
+            let now = self.with_writes(&[], doubts, now)?;
+            let without = self.with_writes(&[server], doubts, without)?;
+            if let Some(why) = without.objection_to(name, changes, &now) {
+                return Ok(Some(why));
+            }
+        }
+        Ok(None)
     }
 }
 
-/// Returns the named servers, and the others that are absent or may be stopped at any moment.
-pub(super) fn not_counted_on(servers: &Servers, named: &[ServerId]) -> BTreeSet<ServerId> {
+/// Returns the named servers, and the others that are absent, doubted or may stop at any moment.
+pub(super) fn not_counted_on(
+    servers: &Servers,
+    named: &[ServerId],
+    doubts: Doubts,
+) -> BTreeSet<ServerId> {
     let mut missing = servers.not_counted_on();
     if !servers.any_is_lent(named) {
         missing = &missing - &servers.away();
     }
     missing.extend(named);
+    missing.extend(doubted(servers, named, doubts));
     missing
+}
+
+/// Returns the doubted servers that matter to a request about the named ones.
+fn doubted(servers: &Servers, named: &[ServerId], doubts: Doubts) -> Vec<ServerId> {
+    let matters = |id: &ServerId| servers.any_is_lent(named) || !servers.any_is_lent(&[*id]);
+    servers.doubted().into_iter().filter(|id| doubts == Doubts::Heeded && matters(id)).collect()
 }

@@ -151,6 +151,7 @@ impl Leadership {
             }
             Request::Protections => Ok(Response::Protections(query::protections(&*self.store)?)),
             Request::Descriptions => Ok(Response::Descriptions(query::descriptions(&*self.store)?)),
+            Request::Drives => Ok(Response::Drives(query::drives(&*self.store)?)),
             Request::ReplaceMonitor { name } => self.replace_monitor(&name).await,
             Request::Activity(request) => {
                 self.serve_activity(request).await.map(Response::Activity)

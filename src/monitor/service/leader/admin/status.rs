@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::health::{self, Snapshot};
-use super::losses::not_counted_on;
+use super::losses::{Doubts, not_counted_on};
 use crate::crypto::{Identity, Role};
 use crate::monitor::counted::View;
 use crate::monitor::namespace::query;
@@ -35,7 +35,7 @@ impl Leadership {
         let Snapshot { servers, monitors, mut stripes, rebuild, mut registry, .. } = snapshot;
         if servers.iter().any(|server| server.is_away) {
             let absent = self.state.lock().servers.absent();
-            stripes = self.estimate(absent, deadline).await?.figures.stripes;
+            stripes = self.estimate_with_doubts(absent, deadline).await?.figures.stripes;
         }
         let root = self.state.lock().servers.volumes().first().map(|root| root.width);
         let status = Status {
@@ -74,12 +74,23 @@ impl Leadership {
 
     /// Returns a snapshot of the cluster's health, without the stripe counts.
     pub(crate) async fn snapshot(&self, node: &str) -> Result<Snapshot, Refusal> {
-        let leaving = self.state.lock().servers.absent_servers().leaving;
+        let mut leaving = self.state.lock().servers.absent_servers().leaving;
+        let dead = self.server_status(node)?.into_iter().filter(health::Server::has_dead_disk);
+        leaving.extend(dead.map(|server| server.status.id));
         let held = self.shards_on(leaving).await?;
         let mut members = self.members(node)?;
-        for server in &mut members.servers {
-            server.status.shards_left = held.get(&server.status.id).copied();
+        let descriptions = BTreeMap::from_iter(query::descriptions(&*self.store)?);
+        let drives = BTreeMap::from_iter(query::drives(&*self.store)?);
+        for health::Server { status, disk, .. } in &mut members.servers {
+            status.shards_left = held.get(&status.id).copied();
+            *disk = health::disk_label(
+                &status.dir,
+                descriptions.get(&status.id),
+                drives.get(&status.id),
+            );
         }
+        let behind = self.group().heard.into_iter().filter(|(_, it)| it.is_behind());
+        let monitors_without_disk = self.state.lock().agents.monitors_without_disk();
         let (troubles, clones) = {
             let (now, agents) = (self.clock.monotonic(), &self.state.lock().agents);
             let nodes = members.registry.machines.iter().filter(|(_, entry)| entry.is_node);
@@ -94,6 +105,8 @@ impl Leadership {
         let mirrors = query::mirrors(&*self.store)?.into_iter().map(|record| record.mirror);
         Ok(Snapshot {
             without_agent: self.without_agent(&members.machines())?,
+            monitors_behind: behind.map(|(id, _)| id).collect(),
+            monitors_without_disk,
             troubles,
             clones,
             volumes: self.volumes_status(!members.servers.is_empty())?,
@@ -120,12 +133,12 @@ impl Leadership {
             // A server that has come back since the snapshot was taken still counts as absent.
             let listed = snapshot.servers.iter().filter(|one| one.status.state != ServerState::Up);
             let absent = BTreeSet::from_iter(listed.map(|one| one.status.id).chain(now.absent()));
-            (&absent - &now.away(), not_counted_on(now, &[]))
+            (&absent - &now.away(), not_counted_on(now, &[], Doubts::Heeded))
         };
         let scanning = snapshot.servers.iter().filter(|one| one.status.scan().is_some());
         let not_scanning = &missed - &scanning.map(|one| one.status.id).collect();
         let is_any_scanning = not_scanning != missed;
-        let estimate = self.estimate(missed, deadline).await?;
+        let estimate = self.estimate_with_doubts(missed, deadline).await?;
         let unreadable = estimate.figures.stripes.unreadable;
         let confirmed = match is_any_scanning && unreadable > 0 {
             true => self.estimate(not_scanning, deadline).await?.figures.stripes.unreadable,
@@ -140,6 +153,7 @@ impl Leadership {
             stripes: estimate.figures.stripes,
             unconfirmed: unreadable.saturating_sub(confirmed),
             is_estimate: !estimate.is_exact,
+            is_counting: estimate.is_counting,
             unreadable_in_maintenance: in_maintenance.stripes.unreadable,
             rebuild: self.rebuild_status().await?,
             ..snapshot
@@ -248,14 +262,24 @@ impl Leadership {
                 deletes: state.servers.deletes(id),
                 scrub: state.servers.scrub(id),
             };
-            let (absence, is_presumed) = (state.servers.absence(id), presumed.contains(&id));
             let is_away = state.servers.away_since(id).is_some();
             let following = descriptions.get(&id).and_then(|description| description.following);
             let may_spare = awaited.contains(&id) || following.is_some_and(|one| one.spares);
             let spares = !status.deletes && may_spare;
             let member = query::member(&*self.store, Role::Server, &status.name)?;
             let is_revoked = member.is_some_and(|member| member.revoked);
-            Ok(health::Server { status, absence, is_presumed, is_away, spares, is_revoked })
+            Ok(health::Server {
+                status,
+                absence: state.servers.absence(id),
+                doubt: state.servers.doubt(id),
+                runs_without_disk: state.servers.runs_without_disk(id),
+                failing_paths: state.servers.failing_paths(id),
+                disk: String::new(),
+                is_presumed: presumed.contains(&id) || state.servers.awaits_first_verdict(id),
+                is_away,
+                spares,
+                is_revoked,
+            })
         };
         servers.into_iter().map(status).collect()
     }

@@ -3,9 +3,10 @@
 //! If an agent is silent, a process that dies on its node is not restarted. If its reports
 //! alternate between two places, its machine was cloned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::types::MonitorId;
 use crate::wire::registry::Place;
 
 /// An agent has missed a heartbeat after this time.
@@ -29,6 +30,8 @@ pub(crate) struct Agents {
 struct Agent {
     heard: Duration,
     troubles: BTreeMap<String, String>,
+    /// The machine's monitors whose disks have failed.
+    monitors_without_disk: Vec<MonitorId>,
     /// The different places that it has reported from within [`AGENT_TIMEOUT`], the latest last.
     places: Vec<(Place, Duration)>,
     /// When it last returned to an earlier place, which a restarted machine never does.
@@ -64,6 +67,15 @@ impl Agents {
         }
         agent.places.retain(|(earlier, at)| *earlier != place && now < *at + AGENT_TIMEOUT);
         agent.places.push((place, now));
+    }
+
+    pub(crate) fn set_monitors_without_disk(&mut self, machine: &str, monitors: Vec<MonitorId>) {
+        self.agents.entry(machine.to_owned()).or_default().monitors_without_disk = monitors;
+    }
+
+    /// Returns the monitors whose disks have failed, according to their agents' last reports.
+    pub(crate) fn monitors_without_disk(&self) -> BTreeSet<MonitorId> {
+        self.agents.values().flat_map(|agent| &agent.monitors_without_disk).copied().collect()
     }
 
     pub(crate) fn address(&self, machine: &str) -> Option<String> {

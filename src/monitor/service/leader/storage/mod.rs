@@ -4,5 +4,6 @@ mod backups;
 mod compaction;
 mod deletions;
 mod lending;
+mod pings;
 pub(crate) mod rebuild;
 mod servers;

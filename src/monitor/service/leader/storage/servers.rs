@@ -12,8 +12,8 @@ use crate::wire::events::EventKind;
 use crate::wire::lending;
 use crate::wire::metadata::{Refusal, Response};
 use crate::wire::servers::{
-    Compared, Description, Heartbeat, HeartbeatReply, Inventory, Register, Registered, Restores,
-    Usage, Witnessed,
+    Compared, Description, Drive, Heartbeat, HeartbeatReply, Inventory, Register, Registered,
+    Restores, Usage, Witnessed,
 };
 use crate::wire::shards::ShardId;
 
@@ -65,6 +65,7 @@ impl Leadership {
                 state.event_log.note(EventKind::ServerStarted, &name, text);
             }
             state.servers.registered(server, &record, now);
+            self.ping_wanted.notify_one();
             state.ticket_keys.insert(server, key);
             state.registered_on(caller, (server, epoch));
         }
@@ -140,6 +141,24 @@ impl Leadership {
             Some(ordered) => Response::DeletionOrders(reply, ordered),
             None => Response::HeartbeatReply(reply),
         })
+    }
+
+    /// Records a server's drive. An earlier epoch may belong to a copy on another drive.
+    pub(crate) async fn describe_drive(
+        &self,
+        caller: &Origin,
+        server: ServerId,
+        epoch: Epoch,
+        drive: Drive,
+    ) -> Result<Response, Refusal> {
+        self.check_server(caller, server)?;
+        let drive = drive.into_plain_text();
+        if query::drive(&*self.store, server)? != drive
+            && query::server(&*self.store, server)?.is_some_and(|record| record.epoch == epoch)
+        {
+            self.submit(Action::DescribeDrive { server, drive }).await?;
+        }
+        Ok(Response::Done)
     }
 
     pub(crate) async fn describe(

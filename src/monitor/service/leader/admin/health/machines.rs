@@ -7,18 +7,19 @@ use crate::wire::admin::{ServerStatus, listed};
 use crate::wire::machines::Machine;
 
 /// Returns the machines on which nothing answers. A machine whose agent reports why a server does
-/// not run is not down, and a revoked server has a sentence of its own.
+/// not run is not down, and a revoked server or a dead disk has a sentence of its own.
 pub(super) fn down<'a>(snapshot: &Snapshot, all: &'a [Machine<'a>]) -> Vec<&'a Machine<'a>> {
     let is_explained = |status: &&ServerStatus| {
-        snapshot
-            .servers
-            .iter()
-            .any(|one| one.status.name == status.name && (one.absence.is_some() || one.is_revoked))
+        snapshot.servers.iter().any(|one| {
+            one.status.name == status.name
+                && (one.absence.is_some() || one.is_revoked || one.runs_without_disk)
+        })
     };
     let is_down = |machine: &&Machine<'_>| {
         !machine.is_up()
             && machine.states().any(|state| state == ServerState::Down)
             && !machine.servers.iter().any(is_explained)
+            && !machine.monitors.iter().any(|one| snapshot.monitors_without_disk.contains(&one.id))
     };
     all.iter().filter(is_down).collect()
 }

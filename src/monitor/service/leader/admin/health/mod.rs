@@ -6,27 +6,33 @@
 //! one moment, and a pure function assesses it.
 //!
 //! Every reason states what is wrong and what to do next. [`servers`] and [`monitors`] report
-//! single members, and [`machines`] reports whole machines.
+//! single members, [`machines`] whole machines, and [`paths`] the network between them.
 
+mod disks;
 mod history;
 mod machines;
 mod monitors;
+mod paths;
 mod recovery;
 mod servers;
 mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(crate) use disks::disk_label;
 pub(crate) use history::{Dropped, is_recent_drop};
 pub(crate) use monitors::{needed_beside, to_spare};
 
 use crate::monitor::namespace::records::Recovery;
 use crate::monitor::service::leader::state::rebuild::Stall;
+use crate::monitor::service::leader::state::servers::Doubt;
 use crate::monitor::service::vault;
 use crate::types::limits::STRIPE_BYTES_MAX;
-use crate::types::{Health, ServerDuty, ServerId, ServerState, StorageClass, VolumeEntry, Weight};
+use crate::types::{
+    Health, MonitorId, ServerDuty, ServerId, ServerState, StorageClass, VolumeEntry, Weight,
+};
 use crate::wire::admin::{
-    MonitorStatus, RebuildStatus, ServerStatus, StripesStatus, counted, listed,
+    MonitorStatus, RebuildStatus, ServerStatus, StripesStatus, counted, listed, reason_key,
 };
 use crate::wire::machines::Machine;
 use crate::wire::metadata::Absence;
@@ -47,6 +53,10 @@ const FAILING_DAYS: u32 = 3;
 pub(crate) struct Snapshot {
     pub(crate) servers: Vec<Server>,
     pub(crate) monitors: Vec<MonitorStatus>,
+    /// The monitors that do not keep up with the log, although they may answer heartbeats.
+    pub(crate) monitors_behind: BTreeSet<MonitorId>,
+    /// The monitors whose disks have failed, according to their agents.
+    pub(crate) monitors_without_disk: BTreeSet<MonitorId>,
     pub(crate) registry: Registry,
     pub(crate) volumes: Vec<Volume>,
     /// The stripe counts, computed as if the lent servers that are away were back.
@@ -55,6 +65,8 @@ pub(crate) struct Snapshot {
     pub(crate) unconfirmed: u64,
     /// Whether the stripes at risk and the missing shards are only upper bounds.
     pub(crate) is_estimate: bool,
+    /// True if the leader is still counting the stripes, and so does not know their parity.
+    pub(crate) is_counting: bool,
     /// Stripes that could not be read if all servers in maintenance were stopped now.
     pub(crate) unreadable_in_maintenance: u64,
     pub(crate) rebuild: Option<RebuildStatus>,
@@ -82,8 +94,15 @@ pub(crate) struct Server {
     pub(crate) status: ServerStatus,
     /// The reason why the server is not running, according to its agent.
     pub(crate) absence: Option<Absence>,
-    /// True if the server is assumed to have its shards, but has not yet listed them for this
-    /// leader.
+    pub(crate) doubt: Option<Doubt>,
+    /// True if it still answers that its disk is dead.
+    pub(crate) runs_without_disk: bool,
+    /// The monitors that cannot reach it although it is up, each with the reason.
+    pub(crate) failing_paths: BTreeMap<MonitorId, String>,
+    /// Its [`disk_label`].
+    pub(crate) disk: String,
+    /// True if the server is assumed to have its shards, but has yet to list them for this leader,
+    /// or to answer its ping.
     pub(crate) is_presumed: bool,
     /// True if the server has announced its shutdown, so that its absence needs no action.
     pub(crate) is_away: bool,
@@ -126,7 +145,7 @@ impl Reason {
     fn keys(&self) -> impl Iterator<Item = String> {
         let cluster = self.subjects.is_empty().then_some("cluster");
         let subjects = self.subjects.iter().map(String::as_str).chain(cluster);
-        subjects.map(|subject| format!("{:?} {} {subject:?}", self.health, self.kind))
+        subjects.map(|subject| reason_key(self.health, self.kind, subject))
     }
 }
 
@@ -148,6 +167,8 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>, BTreeSet<Strin
     let mut reasons = recovery::reasons(snapshot);
     reasons.extend(writes(snapshot));
     reasons.extend(down.iter().map(|machine| machines::is_down(machine, &all)));
+    reasons.extend(snapshot.servers.iter().filter_map(|server| disks::reason(server, &all)));
+    reasons.extend(paths::reasons(snapshot, &all));
     reasons.extend(stripes(snapshot));
     reasons.extend(stalls::reasons(snapshot));
     reasons.extend(servers::reasons(snapshot, &down));
@@ -159,6 +180,12 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>, BTreeSet<Strin
     let worst = reasons.first().map_or(Health::Ok, |reason| reason.health);
     let keys = reasons.iter().flat_map(Reason::keys).collect();
     (worst, reasons.into_iter().map(|reason| reason.text).collect(), keys)
+}
+
+/// Names a member's machine, for use after the member's name.
+fn on_machine(member: &str, machines: &[Machine<'_>]) -> String {
+    let machine = machines.iter().find(|machine| machine.has_member(member));
+    machine.map_or_else(String::new, |machine| format!(" on machine {}", machine.name))
 }
 
 /// Returns the reasons why new writes are refused, wait, or get too little redundancy.
@@ -308,15 +335,29 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
         reasons.push(Reason::warn("unconfirmed", why));
     }
     if unreadable > 0 {
+        let remedy = match snapshot.servers.iter().any(Server::has_bad_disk) {
+            true => {
+                "keep the bad disks and check their cables, and start any other servers that are down"
+            }
+            false => "start the servers that are down",
+        };
         let why = format!(
-            "{} may not be readable, because too many shards are missing or damaged: start the servers that are down; if they are gone for good, `okapifs check` lists the lost files: remove them, or restore them from a backup",
+            "{} may not be readable, because too many shards are missing or damaged: {remedy}; if they are gone for good, `okapifs check` lists the lost files: remove them, or restore them from a backup",
             counted(unreadable, "stripe")
         );
         reasons.push(Reason::new(Health::Error, "unreadable", why));
     }
-    if at_risk > 0 {
+    if snapshot.is_counting {
+        let why = "the leading monitor is still counting the stripes, and reports all of them as at risk until it knows their parity: run `okapifs status` again later";
+        reasons.push(Reason::warn("counting", why));
+    } else if at_risk > 0 {
+        let is_doubted = |one: &Server| one.doubt.is_some() && one.status.state == ServerState::Up;
         let cause = match missing_shards {
-            0 => "written with too little parity while servers were missing".to_owned(),
+            0 => "written with too little parity, while servers were missing or before the volume's parity was raised; the janitor re-encodes such stripes if enough failure domains have free space".to_owned(),
+            _ if snapshot.servers.iter().any(is_doubted) => format!(
+                "{} missing or on servers that are failing or out of reach",
+                counted(missing_shards, "shard")
+            ),
             _ => format!(
                 "{} missing or on servers that are not up",
                 counted(missing_shards, "shard")
@@ -344,6 +385,9 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
     if placeless > 0 {
         let remedy = match snapshot.servers.iter().any(|server| server.status.scan().is_some()) {
             true => "wait until the servers have scanned their disks",
+            false if snapshot.servers.iter().any(Server::has_bad_disk) => {
+                "no other server can take them; replace the bad disk, and give the new server the same class, if any"
+            }
             false if snapshot.volumes.iter().any(|one| one.entry.class != StorageClass::NONE) => {
                 "every other failure domain has a shard of the same stripe, no free space, or no server of the volume's class; add a server of that class in a new failure domain"
             }
@@ -351,7 +395,7 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
                 "every other failure domain has a shard of the same stripe, no free space, or only a fast server; add a server without --fast in a domain that has none"
             }
             false => {
-                "every other failure domain has a shard of the same stripe, or no free space; add a server in a new failure domain, usually another machine"
+                "every other failure domain has a shard of the same stripe, or no free space; add a server in a new failure domain, usually another machine, or a disk in the machine that has lost one"
             }
         };
         let why = format!("{} cannot be rebuilt or moved: {remedy}", counted(placeless, "shard"));

@@ -1,7 +1,7 @@
 //! Reports monitors that are missing or badly placed, and where a new one should run.
 
-use super::{Reason, Snapshot};
-use crate::types::{MonitorRole, ServerState};
+use super::{Reason, Snapshot, on_machine};
+use crate::types::{DiskRoom, MonitorRole, ServerState};
 use crate::wire::admin::{MonitorStatus, any_of, listed};
 use crate::wire::machines::Machine;
 
@@ -23,6 +23,10 @@ pub(super) fn reasons(
     let is_told = |one: &MonitorStatus| down.iter().any(|machine| machine.monitors.contains(&one));
     for monitor in monitors().filter(|one| one.state == ServerState::Down && !is_told(one)) {
         let name = &monitor.name;
+        if snapshot.monitors_without_disk.contains(&monitor.id) {
+            reasons.push(dead_disk(monitor, machines));
+            continue;
+        }
         let text = match monitor.address.as_str() {
             "" => format!(
                 "monitor {name} was never started: start the agent of its node, or remove it (okapifs monitor remove {name})"
@@ -34,7 +38,26 @@ pub(super) fn reasons(
         };
         reasons.push(Reason::warn("monitor-down", text).about([name]));
     }
+    // A full disk also holds a monitor back, and is reported above.
+    let is_behind = |one: &&MonitorStatus| {
+        let is_explained = one.state == ServerState::Down || one.room == DiskRoom::Full;
+        snapshot.monitors_behind.contains(&one.id) && !is_explained
+    };
+    for MonitorStatus { name, .. } in votes_of(&snapshot.monitors).filter(is_behind) {
+        let text = format!(
+            "monitor {name}{} answers, but is far behind the leader, so the cluster cannot count on its vote: unless it has just started, check its disk and its network link",
+            on_machine(name, machines)
+        );
+        reasons.push(Reason::warn("monitor-behind", text).about([name]));
+    }
     reasons
+}
+
+fn dead_disk(monitor: &MonitorStatus, machines: &[Machine<'_>]) -> Reason {
+    let name = &monitor.name;
+    let (machine, advice) = (on_machine(name, machines), succession(monitor, machines));
+    let text = format!("the disk of monitor {name}{machine} has failed: {advice}");
+    Reason::warn("monitor-disk-dead", text).about([name])
 }
 
 /// Says how to retire a monitor without losing a vote or putting two votes on one machine.
@@ -67,27 +90,40 @@ fn votes_of(monitors: &[MonitorStatus]) -> impl Iterator<Item = &MonitorStatus> 
     monitors.iter().filter(|monitor| monitor.role != MonitorRole::Learner)
 }
 
+/// Returns the voters that answer and keep up with the log.
+fn working_voters(snapshot: &Snapshot) -> impl Iterator<Item = &MonitorStatus> {
+    votes_of(&snapshot.monitors)
+        .filter(|one| one.state != ServerState::Down && !snapshot.monitors_behind.contains(&one.id))
+}
+
 /// Returns how many more monitors can fail, whichever they are, without loss of the quorum.
-pub(crate) fn to_spare(monitors: &[MonitorStatus]) -> usize {
-    let all = votes_of(monitors).count();
-    let answers = |monitor: &&MonitorStatus| monitor.state != ServerState::Down;
-    votes_of(monitors).filter(answers).count().saturating_sub(all / 2 + 1)
+pub(crate) fn to_spare(snapshot: &Snapshot) -> usize {
+    let all = votes_of(&snapshot.monitors).count();
+    working_voters(snapshot).count().saturating_sub(all / 2 + 1)
 }
 
 /// Returns the names of the monitors on these servers' machines, if the quorum depends on them.
 /// Returns none for a single-machine cluster, which obviously stops with its machine.
 pub(crate) fn needed_beside(snapshot: &Snapshot, servers: &[String]) -> Vec<String> {
-    let mut stopped = snapshot.serving_machines();
-    if stopped.len() < 2 {
+    let machines = snapshot.serving_machines();
+    if machines.len() < 2 {
         return Vec::new();
     }
-    stopped.retain(|machine| servers.iter().any(|name| machine.has_member(name)));
+    let (stopped, remaining): (Vec<_>, Vec<_>) =
+        machines.iter().partition(|machine| servers.iter().any(|name| machine.has_member(name)));
     let all = votes_of(&snapshot.monitors).count();
-    let answering =
-        votes_of(&snapshot.monitors).filter(|monitor| monitor.state != ServerState::Down);
-    let (here, elsewhere): (Vec<&MonitorStatus>, Vec<&MonitorStatus>) =
-        answering.partition(|monitor| stopped.iter().any(|one| one.has_member(&monitor.name)));
-    let needed = here.into_iter().filter(|_| elsewhere.len() <= all / 2);
+    let (here, elsewhere): (Vec<&MonitorStatus>, Vec<&MonitorStatus>) = working_voters(snapshot)
+        .partition(|monitor| stopped.iter().any(|one| one.has_member(&monitor.name)));
+    // A voter that cannot reach a server may not reach the voter on that server's machine either.
+    let has_vote =
+        |name: &str| remaining.iter().any(|it| it.has_member(name) && it.voters().next().is_some());
+    let is_connected = |monitor: &&&MonitorStatus| {
+        let mut unreached =
+            snapshot.servers.iter().filter(|it| it.failing_paths.contains_key(&monitor.id));
+        !unreached.any(|server| has_vote(&server.status.name))
+    };
+    let votes_left = elsewhere.iter().filter(is_connected).count();
+    let needed = here.into_iter().filter(|_| votes_left <= all / 2);
     needed.map(|monitor| monitor.name.clone()).collect()
 }
 
@@ -112,7 +148,7 @@ fn votes(snapshot: &Snapshot, machines: &[Machine<'_>]) -> Option<Reason> {
         );
         return Some(Reason::warn("one-vote", text));
     }
-    if to_spare(&snapshot.monitors) == 0 {
+    if to_spare(snapshot) == 0 {
         let text = format!(
             "no other monitor may fail: of the {all} that vote, {} must answer, and only that many do",
             all / 2 + 1

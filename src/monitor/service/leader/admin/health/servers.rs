@@ -12,7 +12,8 @@ use crate::wire::servers::{Scrubbed, Usage};
 
 pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason> {
     let mut reasons = Vec::from_iter(needed_in_maintenance(snapshot));
-    for server in &snapshot.servers {
+    // Any other advice would distract from a dead disk, which `disks` reports.
+    for server in snapshot.servers.iter().filter(|server| !server.has_dead_disk()) {
         let ServerStatus { name, dir, state, deletes, trouble, .. } = &server.status;
         let is_up = *state == ServerState::Up;
         let is_told = down.iter().flat_map(|machine| &machine.servers).any(|one| one.name == *name);
@@ -38,7 +39,10 @@ pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason>
         } else if is_up && let Some(trouble) = trouble {
             warn(
                 "cannot-write",
-                format!("server {name} cannot write to its disk ({dir}): {trouble}"),
+                format!(
+                    "server {name} cannot write to its disk ({dir}): {trouble}; check the kernel's log and the disk ({})",
+                    server.disk
+                ),
             );
         }
         let Scrubbed { damaged_lately, damaged_days, .. } = server.status.scrub;
@@ -46,8 +50,9 @@ pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason>
             warn(
                 "disk-failing",
                 format!(
-                    "the disk of server {name} ({dir}) keeps failing: it lost {} on {damaged_days} of the last 30 days; drain the server (okapifs server drain {name}) and replace the disk",
-                    counted(damaged_lately, "shard")
+                    "the disk of server {name} ({dir}) keeps failing: it lost {} on {damaged_days} of the last 30 days; drain the server (okapifs server drain {name}) and replace the disk ({})",
+                    counted(damaged_lately, "shard"),
+                    server.disk
                 ),
             );
         }
@@ -151,8 +156,9 @@ fn absence(server: &Server) -> Option<String> {
             };
             let start = match &server.absence {
                 Some(Absence::DiskAway(disk)) => format!(
-                    "its disk is missing; mount it ({disk}). If it is now at another path or in another machine, or was replaced, run `okapifs server add{} --disk DIR` there",
-                    if server.status.is_fast() { " --fast" } else { "" }
+                    "its disk is missing; mount it ({disk}). If it is now at another path or in another machine, or was replaced, run `okapifs server add{} --disk DIR` there. If it has failed, replace it (it was {})",
+                    if server.status.is_fast() { " --fast" } else { "" },
+                    server.disk
                 ),
                 Some(Absence::Failing(why)) => {
                     format!("its agent keeps restarting it, but {why}; fix that")
@@ -185,7 +191,7 @@ fn fullness(server: &ServerStatus) -> Option<(&'static str, String)> {
     let usage = Usage { used_bytes: *used_bytes, capacity_bytes: *capacity_bytes };
     if usage.room_bytes() < FULL_BYTES {
         let text = format!(
-            "server {name} is full: its remaining space is reserved for rebuilding; delete files, or add a server"
+            "server {name} is full: its remaining space is reserved for rebuilding, or it has no free inodes (df -i); delete files, or add a server"
         );
         return Some(("server-full", text));
     }

@@ -4,6 +4,7 @@ use super::*;
 use crate::types::{MonitorRole, VolumeId, VolumePolicy, Width};
 use crate::wire::machines::samples;
 use crate::wire::scan::{ScanProgress, ScanStage};
+use crate::wire::servers::{Description, Drive};
 
 /// Machine `a` is number 1, and so on.
 fn number(machine: &str) -> u8 {
@@ -14,6 +15,10 @@ fn server(name: &str) -> Server {
     Server {
         status: samples::server(name, number(name)),
         absence: None,
+        doubt: None,
+        runs_without_disk: false,
+        failing_paths: BTreeMap::new(),
+        disk: disk_label("/a", None, None),
         is_presumed: false,
         is_away: false,
         spares: false,
@@ -79,6 +84,64 @@ const CASES: &[Case] = &[
         |now| now.servers[0].status.state = ServerState::Down,
         Health::Warn,
         &["server a is down: start it again (its directory is /a on 192.0.2.1)"],
+    ),
+    (
+        "its disk is failing",
+        |now| now.servers[0].doubt = Some(Doubt::FailingDisk),
+        Health::Warn,
+        &["the disk of server a on machine host1 (used for /a) is failing: check its cable"],
+    ),
+    (
+        "the machine of a failing disk is switched off",
+        |now| {
+            now.servers[1].doubt = Some(Doubt::FailingDisk);
+            switch_off_b(now);
+        },
+        Health::Warn,
+        &[
+            "machine host2 (192.0.2.2) is down",
+            "the disk of server b on machine host2 (used for /a) is failing",
+            "no other monitor may fail",
+        ],
+    ),
+    (
+        "the agent finds its disk dead",
+        |now| {
+            now.servers[0].status.state = ServerState::Down;
+            now.servers[0].absence = Some(Absence::disk_failure("EIO"));
+        },
+        Health::Warn,
+        &["the disk of server a on machine host1 (used for /a) has failed: add a new disk"],
+    ),
+    (
+        "a monitor's disk is dead",
+        |now| {
+            (now.monitors[1].id, now.monitors[1].state) = (MonitorId(9), ServerState::Down);
+            now.monitors_without_disk.insert(MonitorId(9));
+        },
+        Health::Warn,
+        &["no other monitor may fail", "the disk of monitor monitor-b on machine host2 has failed"],
+    ),
+    (
+        "a monitor reaches no server",
+        |now| {
+            now.monitors[0].id = MonitorId(9);
+            for server in &mut now.servers[1..] {
+                server.failing_paths.insert(MonitorId(9), "no answer".to_owned());
+            }
+        },
+        Health::Warn,
+        &[
+            "monitor monitor-a on machine host1 reaches no server",
+            "monitor-a on machine host1 cannot reach server b at 192.0.2.2",
+            "monitor-a on machine host1 cannot reach server c at 192.0.2.3",
+        ],
+    ),
+    (
+        "the leader has yet to count the stripes",
+        |now| (now.is_counting, now.stripes.at_risk) = (true, 9),
+        Health::Warn,
+        &["the leading monitor is still counting the stripes"],
     ),
     (
         "its directory is gone",
@@ -369,10 +432,51 @@ fn a_machine_is_needed_when_it_has_the_majority_of_the_monitors() {
     assert_eq!(beside(&now, &["a", "b"]), ["monitor-a", "monitor-b"]);
     now.monitors[2].state = ServerState::Down;
     assert_eq!(beside(&now, &["a"]), ["monitor-a"], "another is away already");
-    assert_eq!(to_spare(&now.monitors), 0);
+    assert_eq!(to_spare(&now), 0);
     now.monitors.truncate(1);
     assert_eq!(beside(&now, &["b"]), [""; 0]);
     assert_eq!(beside(&now, &["a"]), ["monitor-a"]);
+}
+
+#[test]
+fn a_machine_is_needed_while_the_other_two_cannot_reach_each_other() {
+    let mut now = well();
+    now.monitors[1].id = MonitorId(9);
+    now.servers[2].failing_paths.insert(MonitorId(9), "no answer".to_owned());
+    let is_needed = |name: &str| !needed_beside(&now, &[name.to_owned()]).is_empty();
+    assert_eq!(["a", "b", "c"].map(is_needed), [true, false, false]);
+}
+
+#[test]
+fn a_voter_that_is_behind_is_not_counted_on() {
+    let mut now = well();
+    now.monitors[2].id = MonitorId(9);
+    now.monitors_behind.insert(MonitorId(9));
+    assert_eq!(to_spare(&now), 0);
+    assert_eq!(needed_beside(&now, &["a".to_owned()]), ["monitor-a"]);
+    assert_eq!(needed_beside(&now, &["c".to_owned()]), [""; 0]);
+    assert!(judge(&now).1[1].starts_with("monitor monitor-c on machine host3 answers, but"));
+}
+
+#[test]
+fn a_dead_disk_is_named_even_if_it_has_been_unmounted_and_nothing_else_runs_there() {
+    let (mountpoint, device) = ("/mnt/1".to_owned(), "/dev/sdb".to_owned());
+    let place = Description { mountpoint, device, ..Description::default() };
+    let drive = Drive { model: Some("Red".to_owned()), serial: Some("W123".to_owned()) };
+    for absence in [None, Some(Absence::DiskAway("/mnt/1".to_owned()))] {
+        let (mut now, disk) = (well(), disk_label("/d", Some(&place), Some(&drive)));
+        now.servers.push(Server {
+            disk,
+            doubt: Some(Doubt::DeadDisk),
+            runs_without_disk: absence.is_none(),
+            absence,
+            ..server("d")
+        });
+        now.servers[3].status.state = ServerState::Down;
+        let [said] = &judge(&now).1[..] else { panic!("{:?}", judge(&now)) };
+        let named = "host4 (mounted at /mnt/1, device /dev/sdb, model Red, serial number W123)";
+        assert!(said.contains(&format!("{named} has failed: add a new disk")), "{said}");
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@
 mod away;
 mod closed;
 mod copies;
+mod doubts;
 mod room;
 mod turns;
 
@@ -17,8 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub(crate) use copies::ORDERS_MAX;
+pub(crate) use doubts::{Doubt, Round};
 
 use self::closed::ClosedRanges;
+use self::doubts::Pings;
 use crate::monitor::namespace::query::{Absences, LostShards, Outage, ShardSet};
 use crate::monitor::namespace::records;
 use crate::types::limits::STRIPE_BYTES_MAX;
@@ -146,6 +149,7 @@ enum Contact {
 struct Server {
     /// The server's entry in the placement map that clients receive.
     entry: ServerEntry,
+    name: String,
     usage: Usage,
     /// True if its shards are rebuilt elsewhere. The server must register before it counts again.
     given_up: bool,
@@ -164,6 +168,7 @@ struct Server {
     /// Why it accepts no writes: its disk's error, or the progress of its scan.
     trouble: Option<String>,
     contact: Contact,
+    pings: Pings,
     /// An administrator has allowed it to delete, and it has not yet confirmed that it does.
     allow_deleting: bool,
     scrub: Scrubbed,
@@ -223,8 +228,15 @@ impl Servers {
             class: record.class,
             free_bytes: record.info.usage.room_bytes(),
         };
+        let pings = match self.servers.remove(&id) {
+            Some(earlier) => earlier.pings.after_registration(),
+            None if cause == Cause::NewLeader => Pings::inherited(),
+            None => Pings::default(),
+        };
         let server = Server {
             entry,
+            name: record.name.clone(),
+            pings,
             usage: record.info.usage,
             told_room: record.info.usage.room_bytes(),
             given_up: record.given_up,
@@ -519,8 +531,11 @@ impl Servers {
         let server = self.servers.get_mut(&id).filter(|server| server.entry.epoch == epoch);
         let Some(server) = server else { return };
         known.difference(&missing).for_each(|found| server.missing.remove(found));
-        if !missing.is_subset(&known) {
+        // A shard that is readable again may be the source that a rebuild has lacked.
+        if missing != known {
             self.revisions.bump(Outdated::Losses);
+        }
+        if !missing.is_subset(&known) {
             server.last_loss = self.revisions.losses;
         }
         for shard in missing {
@@ -687,9 +702,14 @@ impl Servers {
         self.volumes_lacking(|id, server| !without.contains(&id) && server.trouble.is_none())
     }
 
-    /// Returns the volumes for which too few servers will take data even when all scans have ended.
-    pub(crate) fn volumes_waiting_after_scans(&self) -> impl Iterator<Item = VolumeId> {
-        self.volumes_lacking(|_, server| server.trouble.is_none() || server.is_scanning())
+    /// Like [`Self::volumes_waiting`], but for the time when all scans have ended.
+    pub(crate) fn volumes_waiting_after_scans(
+        &self,
+        without: &[ServerId],
+    ) -> impl Iterator<Item = VolumeId> {
+        self.volumes_lacking(|id, server| {
+            !without.contains(&id) && (server.trouble.is_none() || server.is_scanning())
+        })
     }
 
     fn volumes_lacking(

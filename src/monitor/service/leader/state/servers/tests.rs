@@ -5,9 +5,10 @@ use crate::env::fixtures::{at, shard};
 use crate::env::steady::Aging;
 use crate::monitor::service::leader::state::giving_way::Shortage;
 use crate::types::{
-    Codec, OpSeq, Program, RoomKind, ShardHash, ShardIndex, ShardPlace, StripeId, TicketKey,
-    VolumePolicy, Width,
+    Codec, MonitorId, OpSeq, Program, RoomKind, ShardHash, ShardIndex, ShardPlace, StripeId,
+    TicketKey, VolumePolicy, Width,
 };
+use crate::wire::peers::Echo;
 use crate::wire::scan::ScanStage;
 use crate::wire::servers::{Register, Witnessed};
 
@@ -358,11 +359,12 @@ fn a_listing_begun_under_the_previous_leader_is_repeated() {
 fn only_a_newly_missing_shard_counts_as_a_loss() {
     let mut servers = one_server();
     servers.listed(ONE, EPOCH, shard(0), END, [shard(7), shard(8)], at(1));
-    let losses = servers.losses();
+    let last_loss = |servers: &Servers| servers.outage(BTreeSet::new()).last_loss;
+    let before = last_loss(&servers);
     servers.listed(ONE, EPOCH, shard(0), END, [shard(8)], at(2));
-    assert_eq!(servers.losses(), losses);
+    assert_eq!(last_loss(&servers), before);
     servers.listed(ONE, EPOCH, shard(0), END, [shard(9)], at(3));
-    assert!(servers.losses() > losses);
+    assert!(last_loss(&servers) > before);
 }
 
 #[test]
@@ -525,5 +527,70 @@ fn a_new_class_of_a_volume_makes_the_planner_look_again() {
     let before = servers.losses();
     volumes[0].class = "ssd".parse().unwrap();
     servers.set_volumes(volumes);
+    assert!(servers.losses() > before);
+}
+
+/// Runs the round that is due at this second, in which each monitor gets its echo.
+fn ping_round(servers: &mut Servers, second: u64, echoes: &[Echo]) {
+    let [round] = &servers.begin_rounds(at(second))[..] else { panic!("no round at {second} s") };
+    echoes.iter().for_each(|echo| servers.echoed(round, echo));
+    servers.end_round(round, (1..).map(MonitorId).zip(echoes.iter().cloned()).collect());
+}
+
+const UNANSWERED: Echo = Echo::Unanswered(String::new());
+
+#[test]
+fn three_unanswered_rounds_cause_a_doubt_that_changes_no_placement() {
+    let mut servers = one_server();
+    let before = (servers.placement(), servers.losses(), servers.hosts());
+    for second in [0, 5, 10] {
+        assert!(servers.doubted().is_empty() && servers.awaits_first_verdict(ONE));
+        ping_round(&mut servers, second, &[UNANSWERED]);
+    }
+    assert_eq!(servers.doubt(ONE), Some(Doubt::Unreachable));
+    assert_eq!((servers.placement(), servers.losses(), servers.hosts()), before);
+    ping_round(&mut servers, 15, &[UNANSWERED, Echo::Answered]);
+    assert_eq!(servers.doubt(ONE), None);
+    assert_eq!(Vec::from_iter(servers.failing_paths(ONE).into_keys()), [MonitorId(1)]);
+}
+
+#[test]
+fn a_bad_disk_is_remembered_until_its_server_answers_well() {
+    let mut servers = one_server();
+    ping_round(&mut servers, 0, &[Echo::Answered]);
+    // The server's silence makes the next round due early.
+    ping_round(&mut servers, 3, &[Echo::BadDisk]);
+    assert!(servers.runs_without_disk(ONE));
+    servers.tick(at(20));
+    for second in [20, 25, 30, 35] {
+        ping_round(&mut servers, second, &[UNANSWERED]);
+    }
+    assert!(!servers.runs_without_disk(ONE));
+    servers.registered(ONE, &record(Epoch(2)), at(36));
+    assert_eq!(servers.doubt(ONE), Some(Doubt::DeadDisk));
+    ping_round(&mut servers, 36, &[Echo::Answered]);
+    assert_eq!(servers.doubt(ONE), None);
+}
+
+#[test]
+fn an_answer_from_before_a_registration_confirms_nothing() {
+    let mut servers = one_server();
+    let old = servers.begin_rounds(at(0)).remove(0);
+    servers.registered(ONE, &record(Epoch(2)), at(1));
+    servers.listed(ONE, Epoch(2), shard(0), END, [], at(1));
+    servers.echoed(&old, &Echo::Answered);
+    assert_eq!(servers.unconfirmed(), [ONE].into());
+    ping_round(&mut servers, 1, &[Echo::Answered]);
+    assert!(servers.unconfirmed().is_empty());
+}
+
+#[test]
+fn a_shard_that_is_readable_again_wakes_the_planner() {
+    let mut servers = one_server();
+    servers.listed(ONE, EPOCH, shard(0), END, [shard(5)], at(1));
+    let before = servers.losses();
+    servers.listed(ONE, EPOCH, shard(0), END, [shard(5)], at(2));
+    assert_eq!(servers.losses(), before, "nothing has changed yet");
+    servers.listed(ONE, EPOCH, shard(5), shard(6), [], at(2));
     assert!(servers.losses() > before);
 }
