@@ -472,9 +472,13 @@ impl Cluster for ClusterView<'_> {
     }
 
     fn hangs(&self, server: ServerId, since: Duration) -> bool {
-        let Placer { session, avoided, in_flight, .. } = self.placer;
-        avoided.contains(server, &session.placement())
+        let Placer { session, in_flight, .. } = self.placer;
+        self.is_avoided(server)
             || in_flight[self.wanted.tier as usize].is_straggler(server, since, session.monotonic())
+    }
+
+    fn is_avoided(&self, server: ServerId) -> bool {
+        self.placer.avoided.contains(server, &self.placer.session.placement())
     }
 
     fn is_silent(&self, server: ServerId, since: Duration) -> bool {

@@ -20,7 +20,8 @@
 //! finished shards). It is late one second after that median if its server has answered nothing at
 //! all in that second. While fewer than k' shards have finished, no shard is late, because all
 //! disks are busy. The same applies if the other servers keep other stripes waiting just as long
-//! ([`pace`](crate::client::core::pace)).
+//! ([`pace`](crate::client::core::pace)). The exception is a silent server that other stripes have
+//! already found to hang, because all of a stripe's servers may be cut off together.
 
 use std::time::Duration;
 
@@ -61,6 +62,8 @@ pub(crate) trait Cluster {
     fn can_narrow(&self, tried: &[ServerId]) -> bool;
     /// Returns true if this particular server, which was sent a shard at `since`, is hanging.
     fn hangs(&self, server: ServerId, since: Duration) -> bool;
+    /// Returns true if another stripe has found that the server hangs or fails.
+    fn is_avoided(&self, server: ServerId) -> bool;
     /// Returns true if the server has answered no call since that time.
     fn is_silent(&self, server: ServerId, since: Duration) -> bool;
 }
@@ -128,11 +131,11 @@ impl StripeWrite {
     }
 
     pub(crate) fn deadline(&self) -> Option<Duration> {
-        let (busy, silent) = self.late_after()?;
+        let after = self.late_after().map_or(SILENCE_MAX, |(busy, silent)| busy.min(silent));
         let open = self.shards.iter().filter(|shard| shard.durable.is_none());
         let sent =
             open.flat_map(|shard| &shard.tries).filter(|a_try| a_try.state == TryState::Sent);
-        sent.map(|a_try| a_try.since + busy.min(silent)).min()
+        sent.map(|a_try| a_try.since + after).min()
     }
 
     /// Returns the shards that are not durable yet, with the servers that they are waiting for.
@@ -214,12 +217,14 @@ impl StripeWrite {
     }
 
     fn late_tries(&self, index: usize, now: Duration, cluster: &impl Cluster) -> Vec<Try> {
-        let Some((busy, silent)) = self.late_after() else {
-            return Vec::new();
-        };
+        let late_after = self.late_after();
         let is_late = |Try { server, since, .. }: &&Try| {
-            now >= *since + busy
-                || (now >= *since + silent && cluster.is_silent(*server, now - SILENCE_MAX))
+            let is_silent_after =
+                |time| now >= *since + time && cluster.is_silent(*server, now - SILENCE_MAX);
+            match late_after {
+                Some((busy, silent)) => now >= *since + busy || is_silent_after(silent),
+                None => is_silent_after(SILENCE_MAX) && cluster.is_avoided(*server),
+            }
         };
         let sent = self.shards[index].tries.iter().filter(|a_try| a_try.state == TryState::Sent);
         sent.filter(is_late).copied().collect()
@@ -262,6 +267,9 @@ mod tests {
         fn hangs(&self, _server: ServerId, _since: Duration) -> bool {
             !self.busy
         }
+        fn is_avoided(&self, server: ServerId) -> bool {
+            !self.servers.contains(&server.0)
+        }
         fn is_silent(&self, server: ServerId, _since: Duration) -> bool {
             server == ServerId(3)
         }
@@ -294,7 +302,7 @@ mod tests {
         let (mut placing, cluster) =
             (three(), Fake { servers: vec![1, 2, 3, 4], narrow: true, busy: false });
         placing.on(ok(0, 1), ms(10), &cluster);
-        assert_eq!(placing.deadline(), None, "too few have finished to call anybody late");
+        assert_eq!(placing.deadline(), Some(ms(1000)), "too few have finished to compare them");
         placing.on(ok(1, 2), ms(11), &cluster);
         assert_eq!(placing.deadline(), Some(ms(250)));
         assert_eq!(placing.on(Event::Tick, ms(249), &cluster), []);
@@ -302,6 +310,16 @@ mod tests {
         assert_eq!(steps, [Step::Avoid(ServerId(3)), Step::Put(2, ServerId(4))]);
         let steps = placing.on(ok(2, 3), ms(300), &cluster);
         assert!(matches!(&steps[..], [Step::Placed(at)] if at[2].0 == ServerId(3)), "late is fine");
+    }
+
+    #[test]
+    fn before_any_shard_has_finished_only_an_avoided_server_is_late() {
+        let (mut placing, mut cluster) =
+            (three(), Fake { servers: vec![1, 2, 3, 4], narrow: true, busy: false });
+        assert_eq!(placing.on(Event::Tick, ms(5000), &cluster), []);
+        cluster.servers = vec![1, 2, 4];
+        let steps = placing.on(Event::Tick, ms(5000), &cluster);
+        assert_eq!(steps, [Step::Avoid(ServerId(3)), Step::Put(2, ServerId(4))]);
     }
 
     #[test]

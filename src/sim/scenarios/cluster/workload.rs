@@ -133,8 +133,11 @@ impl Workload<'_> {
     }
 
     async fn timed<T>(&self, call: impl Future<Output = Result<T, Errno>>) -> T {
-        let since = Instant::now();
+        let (since, name) = (Instant::now(), std::any::type_name_of_val(&call));
         let answer = call.await.unwrap_or_else(|errno| panic!("{}: {errno}", self.dir));
+        if since.elapsed() > Duration::from_secs(1) {
+            println!("{}: {name} took {:?}", self.dir, since.elapsed());
+        }
         self.longest_wait.set(self.longest_wait.get().max(since.elapsed()));
         answer
     }
