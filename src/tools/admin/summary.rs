@@ -226,7 +226,7 @@ mod tests {
         spare(
             status,
             &machines(status),
-            Some(&Outlook { domains_to_spare, ..Outlook::default() }),
+            Some(&Outlook { domains_to_spare, monitors_to_spare: 1, ..Outlook::default() }),
             &[],
         )
     }
@@ -261,6 +261,11 @@ mod tests {
         (status.servers[0].state, status.monitors[0].state) =
             (ServerState::Down, ServerState::Down);
         assert!(said(&status, 1).starts_with("the cluster stops if host2 or host3 fails"));
+
+        let (all_up, one_is_behind) =
+            (cluster(4), Outlook { domains_to_spare: 1, ..Outlook::default() });
+        let sentence = spare(&all_up, &machines(&all_up), Some(&one_is_behind), &[]);
+        assert!(sentence.starts_with("the cluster stops if"), "{sentence}");
 
         let mut racked = cluster(4);
         racked.servers[..2].iter_mut().for_each(|one| one.domain = "rack".to_owned());
