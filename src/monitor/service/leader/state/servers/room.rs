@@ -35,11 +35,17 @@ impl Servers {
         self.raw_room_without(kind, &[])
     }
 
-    /// Returns the volumes that have free space now, but would have none without these servers.
+    /// Returns the volumes that would have no free space without these servers and those that are
+    /// absent already. A volume that is full even with all its servers is not among them.
     pub(crate) fn volumes_full(&self, without: &[ServerId]) -> impl Iterator<Item = VolumeId> {
         let is_full = |volume: &&VolumeEntry| {
             let kind = volume.room_kind();
-            self.raw_room(kind) > 0 && self.raw_room_without(kind, without) == 0
+            if self.raw_room(kind) > 0 {
+                return self.raw_room_without(kind, without) == 0;
+            }
+            let all = self.rooms(|server| kind.class.takes(server.entry.class), Usage::room_bytes);
+            // Lent servers are expected to be absent at times.
+            kind.class != StorageClass::LENT && raw_room(all, usize::from(kind.copies)) > 0
         };
         self.volumes.iter().filter(is_full).map(|volume| volume.id)
     }

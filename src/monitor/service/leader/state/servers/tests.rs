@@ -594,3 +594,16 @@ fn a_shard_that_is_readable_again_wakes_the_planner() {
     servers.listed(ONE, EPOCH, shard(5), shard(6), [], at(2));
     assert!(servers.losses() > before);
 }
+
+#[test]
+fn a_volume_that_an_absent_server_has_left_without_space_counts_as_full() {
+    let mut servers = Servers::new(volumes(), 1);
+    for (id, capacity_bytes) in [(1, 1 << 30), (2, 0), (3, 1 << 30)] {
+        let mut record = record(EPOCH);
+        (record.info.domain, record.info.usage.capacity_bytes) = (id.to_string(), capacity_bytes);
+        servers.known(ServerId(id), &record, at(0));
+    }
+    assert_eq!(servers.volumes_full(&[]).count(), 0);
+    servers.told_absent(ServerId(3), Absence::Lost);
+    assert_eq!(Vec::from_iter(servers.volumes_full(&[ONE])), [VolumeId::ROOT]);
+}
