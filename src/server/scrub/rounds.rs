@@ -8,7 +8,7 @@ use std::time::Duration;
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// The schedule of the rounds. Times are those of a monotonic clock.
+/// Schedules the rounds. All times come from a monotonic clock.
 pub(super) struct Rounds {
     due: Duration,
     /// The pause after the next round.

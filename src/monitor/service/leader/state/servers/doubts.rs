@@ -48,7 +48,7 @@ pub(crate) struct Round {
     number: u64,
 }
 
-/// What the pings have shown about one server.
+/// The results of the pings to one server.
 #[derive(Debug, Default)]
 pub(super) struct Pings {
     doubt: Option<Doubt>,
