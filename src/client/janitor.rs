@@ -43,7 +43,7 @@ use crate::env::system::lock::RunLock;
 use crate::env::task::JoinSet;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{Errno, StripeId, StripePiece, StripeRecord, VolumeId, Width};
-use crate::wire::compaction::{Portion, Relocate};
+use crate::wire::compaction::{Portion, Relocate, is_worth_the_reserve, live_bytes};
 use crate::wire::metadata::{Attach, ClientInfo, Refusal, Request, Response};
 use crate::wire::mutations::{Op, Reply};
 
@@ -252,7 +252,9 @@ impl Rewriter {
         if !portion.is_urgent && self.avoids_main_server() {
             return Err(RewriteError::Stalled);
         }
-        let volume = portion.volume;
+        let compacting =
+            self.may_use_reserve(&portion).then(|| self.placer.compacting(portion.stripes.clone()));
+        let (volume, placer) = (portion.volume, compacting.as_ref().unwrap_or(&self.placer));
         let old: BTreeMap<StripeId, StripeRecord> =
             portion.stripes.into_iter().map(|stripe| (stripe.id, stripe)).collect();
         let shards = old.iter().map(|(id, stripe)| (*id, stripe.shards.len())).collect();
@@ -261,7 +263,7 @@ impl Rewriter {
             self.placer.width(volume, STRIPE_BYTES_MAX).map_or(u8::MAX, |width| width.parity);
         let mut outcome = Ok(());
         while let Some(load) = loads.pop_front() {
-            if !self.improves(volume, &load, &old) {
+            if compacting.is_none() && !self.improves(volume, &load, &old) {
                 outcome = Err(RewriteError::Stalled);
                 continue;
             }
@@ -271,7 +273,7 @@ impl Rewriter {
                     // is enough, because only the leader knows which lenders remain.
                     let kept = parity(&load, &old).min(possible);
                     let tier = self.tier(&load, &old);
-                    self.replace(volume, tier, load, payload, kept).await?;
+                    self.replace(placer, volume, tier, load, payload, kept).await?;
                 }
                 Err(unreadable) => {
                     // Repack the readable extents, so that they need not wait for the unreadable
@@ -284,6 +286,16 @@ impl Rewriter {
             }
         }
         outcome
+    }
+
+    /// Returns true if this portion is a compaction while space is short.
+    fn may_use_reserve(&self, portion: &Portion) -> bool {
+        let (map, live) = (self.session.placement(), live_bytes(&portion.extents));
+        let is_worth_it = |stripe: &StripeRecord| {
+            let known = live.get(&stripe.id).zip(map.volume(portion.volume));
+            known.is_some_and(|(live, volume)| is_worth_the_reserve(stripe, *live, volume))
+        };
+        portion.is_urgent && portion.stripes.iter().all(is_worth_it)
     }
 
     fn avoids_main_server(&self) -> bool {
@@ -356,6 +368,7 @@ impl Rewriter {
     /// Stores a new stripe, and moves the source extents to it if it has at least `parity_min`.
     async fn replace(
         &self,
+        placer: &Placer,
         volume: VolumeId,
         tier: Tier,
         load: Load,
@@ -365,7 +378,7 @@ impl Rewriter {
         let Load { pieces, .. } = load;
         let hints: Vec<StripePiece> = pieces.iter().map(|moved| moved.piece).collect();
         // Give up if too few servers are up, because other clients need them more.
-        let placing = timeout(PLACE_TIMEOUT, self.placer.place(volume, tier, &payload, &hints));
+        let placing = timeout(PLACE_TIMEOUT, placer.place(volume, tier, &payload, &hints));
         let placed = placing.await.unwrap_or(Err(Errno::Io)).map_err(RewriteError::NotTaken)?;
         let stripe = StripeRecord::clone(&placed.record);
         let id = stripe.id;

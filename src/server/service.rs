@@ -101,7 +101,7 @@ impl Service {
                 let standing = self.shared.may_put().ok_or(Refusal::NoLeader)?;
                 let holder = self.check(asker, Operation::Write, id.stripe)?;
                 let _call = self.serve(holder);
-                self.put(standing, id, payload).await?
+                self.put(standing, holder, id, payload).await?
             }
             Request::Get { shard, first, count } => {
                 let holder = self.check(asker, Operation::Read, shard.stripe)?;
@@ -168,13 +168,19 @@ impl Service {
     async fn put(
         &self,
         standing: Standing,
+        holder: SessionId,
         id: ShardId,
         image: Bytes,
     ) -> Result<Response, Refusal> {
         let _running = self.scheduler.begin(is_small(image.len() as u64)).await;
         let shared = Arc::clone(&self.shared);
         let put = self.writers.run(move || {
-            shared.store.put_new(id, &image).inspect(|_| shared.unlisted.lock().stored(id))
+            // A janitor has to write before it can free space. A fast server is emptied otherwise.
+            let stored = match holder == SessionId(0) && shared.store.packs_usage().is_none() {
+                true => shared.store.put(id, &image),
+                false => shared.store.put_new(id, &image),
+            };
+            stored.inspect(|_| shared.unlisted.lock().stored(id))
         });
         let hash = put.await.map_err(|Panicked| Refusal::Disk)??;
         Ok(Response::Stored { hash, epoch: standing.member.epoch })
@@ -307,13 +313,17 @@ mod tests {
     const KEY: TicketKey = TicketKey([7; 32]);
 
     fn service(standing: Option<Standing>) -> Service {
+        service_with_capacity(standing, None)
+    }
+
+    fn service_with_capacity(standing: Option<Standing>, capacity: Option<u64>) -> Service {
         let disk = Arc::new(SimDisk::new(1 << 30));
         let clock = Arc::new(ManualClock::new(Timestamp::default()));
         let authority = Authority::create(CLUSTER, Timestamp::default()).unwrap();
         let issued = authority.issue(Role::Server, "s", Timestamp::default()).unwrap();
         let shared = Shared {
             reporter: Reporter::new(disk.clone(), CLUSTER),
-            store: Store::open(disk, CLUSTER, None).unwrap(),
+            store: Store::open(disk, CLUSTER, capacity).unwrap(),
             credentials: Credentials::from_pem(
                 authority.cert_pem(),
                 &issued.cert_pem,
@@ -418,6 +428,16 @@ mod tests {
             admit(&service, &[ticket]).await;
             ask(&service, Request::Put(id), image.clone()).await.unwrap();
             assert_eq!(service.shared.throttle.serves_clients(), is_client);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_janitor_may_use_the_reserve_and_a_mount_may_not() {
+        let (id, image) = image();
+        let service = service_with_capacity(Some(standing()), Some(image.len() as u64));
+        for (session, refusal) in [(2, Some(Refusal::Full)), (0, None)] {
+            admit(&service, &[ticket_of(SessionId(session), Operation::Write, 5, 6)]).await;
+            assert_eq!(ask(&service, Request::Put(id), image.clone()).await.err(), refusal);
         }
     }
 

@@ -18,9 +18,14 @@
 //! or invalidate any client's cache, so it needs no grant and recalls no lease. Data that was
 //! overwritten in the meantime is not moved.
 
+use std::collections::BTreeMap;
+
 use bincode::{Decode, Encode};
 
-use crate::types::{Epoch, Extent, Ino, StripePiece, StripeRecord, VolumeId};
+use crate::types::limits::BLOCK;
+use crate::types::{
+    Epoch, Extent, Ino, StripeId, StripePiece, StripeRecord, VolumeEntry, VolumeId,
+};
 
 /// A batch of extents for the janitor to rewrite together.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
@@ -36,6 +41,22 @@ pub struct Portion {
     pub is_urgent: bool,
     /// Programs are reading or writing, so the janitor should slow down unless the work is urgent.
     pub is_busy: bool,
+}
+
+/// Sums these extents for each stripe, in whole blocks.
+pub(crate) fn live_bytes(extents: &[(Ino, Extent)]) -> BTreeMap<StripeId, u64> {
+    let mut sums = BTreeMap::new();
+    for (_, extent) in extents {
+        *sums.entry(extent.stripe).or_default() += u64::from(extent.length.next_multiple_of(BLOCK));
+    }
+    sums
+}
+
+/// Returns true if a stripe with this many `live` bytes is worth compacting on full servers: an
+/// eighth of it is dead, or its volume's parity was lowered. A portion does not name its purpose,
+/// so the leader and the janitor both apply this rule.
+pub(crate) fn is_worth_the_reserve(stripe: &StripeRecord, live: u64, volume: &VolumeEntry) -> bool {
+    8 * live <= 7 * u64::from(stripe.content_bytes()) || stripe.width.parity > volume.width.parity
 }
 
 /// See [`Op::Relocate`](super::mutations::Op::Relocate).

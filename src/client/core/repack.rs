@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::limits::{BLOCK, COMMAND_RECORDS_MAX, STRIPE_BYTES_MAX, STRIPE_PIECES_MAX};
-use crate::types::{Extent, Ino, StripeId, StripePiece};
+use crate::types::{Extent, Ino, StripeId, StripePiece, scale};
 use crate::wire::compaction::Moved;
 
 /// The largest gap of unwanted bytes between two wanted ranges that one read may span.
@@ -108,7 +108,7 @@ struct Packing {
 impl Packing {
     fn has_room(&self, clump: &Clump, shards: &BTreeMap<StripeId, usize>) -> bool {
         let end = self.load.length.next_multiple_of(BLOCK) + (clump.end - clump.from);
-        end <= STRIPE_BYTES_MAX
+        u64::from(end) <= scale::bytes(STRIPE_BYTES_MAX.into())
             && self.load.pieces.len() + clump.extents.len() <= STRIPE_PIECES_MAX
             && self.records + self.records_of(clump, shards) <= RECORDS
     }

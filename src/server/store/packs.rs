@@ -37,8 +37,8 @@ use super::opened::keep_open;
 use super::{WriteFailed, segment};
 use crate::env::disk::{Access, Disk, DiskFile};
 use crate::server::metrics;
-use crate::types::ClusterId;
 use crate::types::limits::BLOCK;
+use crate::types::{ClusterId, scale};
 
 /// The directory of pack segments.
 pub(super) const PACKS: &str = "packs";
@@ -187,7 +187,7 @@ impl Packs {
             let killed = match self.file(number) {
                 // The whole segment was removed, which only has to become durable.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => self.disk.sync_dir(PACKS),
-                file => file.and_then(|file| segment::kill(&*file, &writable)),
+                file => file.and_then(|file| segment::kill_or_erase(&*file, &writable)),
             };
             match killed {
                 Ok(()) => marked.extend(records),
@@ -304,7 +304,7 @@ impl Packs {
         let offset = tally.end;
         tally.end += length;
         tally.appending += 1;
-        if length <= SHORT_BYTES && tally.end > tally.zeroed {
+        if u64::from(length) <= scale::bytes(SHORT_BYTES.into()) && tally.end > tally.zeroed {
             // Write the zeros under the lock, before another append can reserve that range.
             tally.zeroed = current.grow(offset, tally.end);
         }

@@ -27,7 +27,7 @@ use bytes::Bytes;
 
 use super::index::Record;
 use crate::codec::shard::{BadShard, DEAD_MARK, Head, Header};
-use crate::env::disk::{DiskFile, is_damage};
+use crate::env::disk::{DiskFile, is_damage, is_full};
 use crate::env::is_small;
 use crate::types::ClusterId;
 use crate::types::limits::BLOCK;
@@ -116,6 +116,18 @@ pub(super) fn kill(file: &dyn DiskFile, records: &[Record]) -> io::Result<()> {
         file.write(record.offset.into(), &DEAD_MARK)?;
     }
     file.sync()
+}
+
+/// Like [`kill`], but punches the images out if there is no space for their marks. A filesystem
+/// that copies on write, such as btrfs, cannot overwrite a single byte once it is full.
+pub(super) fn kill_or_erase(file: &dyn DiskFile, records: &[Record]) -> io::Result<()> {
+    match kill(file, records) {
+        Err(error) if is_full(&error) => {
+            records.iter().try_for_each(|it| file.punch(it.offset.into(), it.length.into()))?;
+            file.sync()
+        }
+        killed => killed,
+    }
 }
 
 /// Whether a segment ends with its seal.

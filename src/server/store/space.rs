@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use crate::env::disk::{self, Disk, DiskFile};
+use crate::types::scale;
 use crate::wire::servers::Usage;
 
 /// The server keeps one in this many bytes of the disk free.
@@ -55,7 +56,7 @@ pub(crate) struct Limits {
 pub(super) enum Purpose {
     /// The shard holds data that a client has just written.
     New,
-    /// The shard holds existing file data, and is being rebuilt or moved.
+    /// The shard holds existing file data, and is being rebuilt, moved or compacted.
     Healing,
 }
 
@@ -106,7 +107,7 @@ impl Capacity {
         bytes: u64,
     ) -> io::Result<()> {
         let space = disk.space()?;
-        if space.free_bytes >= kept_bytes(space) + PLENTY_BYTES {
+        if space.free_bytes >= kept_bytes(space) + scale::bytes(PLENTY_BYTES) {
             return Ok(());
         }
         let _turn = self.preallocating.lock();
@@ -149,7 +150,7 @@ pub(super) fn bytes_with_inodes(disk: &dyn Disk, mean_file_bytes: Option<u64>) -
 
 /// Returns the number of bytes that must stay free on the disk.
 fn kept_bytes(space: disk::DiskSpace) -> u64 {
-    let own = (space.total_bytes / RESERVE_SHARE).min(RESERVE_BYTES_MAX);
+    let own = (space.total_bytes / RESERVE_SHARE).min(scale::bytes(RESERVE_BYTES_MAX));
     let monitors = space.monitors_bytes();
     own.max(monitors + monitors / MARGIN_PART)
 }

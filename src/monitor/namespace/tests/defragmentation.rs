@@ -12,7 +12,7 @@ const WINDOW: u64 = 16 * MIB;
 
 impl World {
     /// Returns the start of a pass, when this many servers are up and all data is idle.
-    fn outlook(&self, up: usize) -> Outlook {
+    pub(super) fn outlook(&self, up: usize) -> Outlook {
         let quiet = query::op_seq(&self.store).unwrap();
         let volumes = query::volume_entries(&self.store).unwrap();
         Outlook { volumes, domains: domains(up), quiet, ..Outlook::default() }
@@ -25,7 +25,7 @@ impl World {
             let (mut outlook, before) = (self.outlook(up), portions);
             for searches in 0.. {
                 assert!(searches < 100, "the pass does not end");
-                let looked = find_compaction_in(&self.store, &mut outlook, scope).unwrap();
+                let looked = find_compaction_in(&self.store, &mut outlook, scope).unwrap().0;
                 if let Some(portion) = looked.portion {
                     self.rewrite(up, portion);
                     portions += 1;
@@ -72,7 +72,7 @@ impl World {
     }
 
     /// Writes one stripe with these ranges of files, each given as file, offset and length.
-    fn store(&mut self, ranges: impl IntoIterator<Item = (Ino, u64, u64)>) {
+    pub(super) fn store(&mut self, ranges: impl IntoIterator<Item = (Ino, u64, u64)>) {
         let mut end = 0;
         let place = |(ino, offset, length)| {
             end += length;
@@ -117,7 +117,7 @@ impl World {
         file
     }
 
-    fn set_width(&mut self, data: u8, parity: u8) {
+    pub(super) fn set_width(&mut self, data: u8, parity: u8) {
         let changes =
             VolumeChanges { data: Some(data), parity: Some(parity), ..Default::default() };
         self.act(Action::SetVolume { directory: Ino::ROOT, changes });
@@ -134,7 +134,7 @@ fn a_sparse_file_does_not_hide_the_stripes_behind_it() {
     }
     let image = world.image(None);
     let looked =
-        find_compaction_in(&world.store, &mut world.outlook(3), &Scope::default()).unwrap();
+        find_compaction_in(&world.store, &mut world.outlook(3), &Scope::default()).unwrap().0;
     assert!(looked.portion.is_none() && looked.next.is_some());
     assert_eq!((world.settle_all(), world.map(image).len()), (1, 1));
 }
@@ -215,16 +215,17 @@ fn with_worn_stripe() -> World {
 #[test]
 fn a_worn_stripe_keeps_its_parity_unless_the_volume_has_less() {
     let mut world = with_worn_stripe();
-    let scope = Scope { writable: domains(2), ..Scope::default() };
+    let scope = Scope::default();
     assert_eq!(world.settle(2, &scope), 0);
+    assert_eq!(world.settle(2, &world.below_floor(&[MIB; 2])), 0);
     world.set_width(1, 1);
     assert_eq!(world.settle(2, &scope), 1);
 }
 
 #[test]
 fn a_worn_stripe_is_emptied_although_a_server_is_nearly_full() {
-    let scope = Scope { writable: domains(3), ..Scope::default() };
-    assert_eq!(with_worn_stripe().settle(2, &scope), 1);
+    let mut world = with_worn_stripe();
+    assert_eq!(world.settle(2, &world.below_floor(&[MIB; 3])), 1);
 }
 
 #[test]

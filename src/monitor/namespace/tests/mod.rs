@@ -4,6 +4,7 @@
 mod attrs;
 mod chains;
 mod claims;
+mod budgets;
 mod compaction;
 mod containers;
 mod content;
@@ -14,6 +15,7 @@ mod exposure;
 mod fences;
 mod formats;
 mod history;
+mod holders;
 mod incarnations;
 mod level;
 mod locks;

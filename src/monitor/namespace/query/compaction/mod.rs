@@ -21,28 +21,35 @@
 //! No reason justifies less parity ([`parity_to_keep`]). Servers can fail after the search, so the
 //! leader checks the new stripe again ([`lowers_parity`]).
 //!
+//! Below the floor, a [budget] admits only the rewrites that cost no space.
+//!
 //! Data that only snapshots show is moved together with the rest of its stripe, under the
 //! [marked](Ino::snapshot_view) number of its file. It is not defragmented, because it is read only
 //! through snapshots and eventually expires.
 
+mod budget;
 mod changed;
+mod reasons;
 mod windows;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(crate) use self::budget::{Budget, Trade};
 pub(crate) use self::changed::ChangedStripes;
-use self::windows::{Opened, Windows, beginning_in, may_be_fragmented};
+use self::reasons::{Verdict, examine};
+use self::windows::{Opened, Windows, beginning_in};
 use super::super::keys::{self, WINDOW_BYTES};
-use super::super::records::{Stripe, StripeState};
+use super::super::records::Stripe;
 use super::super::txn::{get, scan};
 use super::super::{encryption, history, stripes};
 use crate::env::knob;
 use crate::monitor::store::{Read, StoreError};
 use crate::types::limits::BLOCK;
 use crate::types::{
-    Extent, Ino, OpSeq, ServerId, ShardPlace, StorageClass, StripeId, VolumeEntry, VolumeId,
+    Extent, Ino, OpSeq, RoomKind, ServerId, StorageClass, StripeId, StripeRecord, VolumeEntry,
+    VolumeId, Width, scale,
 };
-use crate::wire::compaction::{Portion, Relocate};
+use crate::wire::compaction::{Portion, Relocate, is_worth_the_reserve, live_bytes};
 
 /// The number of stripes examined per call. The second limit applies to a search for stripes at
 /// risk, which must be found quickly.
@@ -54,12 +61,6 @@ const PORTION_BYTES: u64 = 16 << 20;
 const PORTION_STRIPES: usize = 256;
 const PORTION_EXTENTS: usize = 4096;
 
-/// A stripe shorter than this is never worn, because emptying it alone would free too little.
-const WORN_MIN: u32 = 256 << 10;
-/// A stripe is small if it is shorter than this ...
-const SMALL: u64 = 2 << 20;
-/// ... and has data from at most this many windows. To empty it, the leader reads the map of each.
-const SMALL_REFERENCES: u32 = 64;
 /// Small stripes of similar length are merged once there are this many.
 const COMPANY: usize = 16;
 
@@ -92,6 +93,12 @@ pub struct Outlook {
     pub handed: BTreeSet<Item>,
 }
 
+impl Outlook {
+    fn volume(&self, id: VolumeId) -> Option<&VolumeEntry> {
+        self.volumes.get(self.volumes.binary_search_by_key(&id, |volume| volume.id).ok()?)
+    }
+}
+
 /// Limits on a search. The default has none.
 #[derive(Debug, Default)]
 pub(crate) struct Scope {
@@ -102,8 +109,10 @@ pub(crate) struct Scope {
     /// The volumes that have too little free space for defragmentation. It gives a clone its own
     /// copy of the data, and snapshots may keep the old stripes.
     pub(crate) cramped: BTreeSet<VolumeId>,
-    /// Like [`Outlook::domains`], but including the nearly full servers.
-    pub(crate) writable: BTreeMap<StorageClass, usize>,
+    /// The volumes whose rewrites must cost no space.
+    pub(crate) budgets: BTreeMap<VolumeId, Budget>,
+    /// The servers of the domain that limits each kind of data, if that kind has little space.
+    pub(crate) bottlenecks: BTreeMap<RoomKind, BTreeSet<ServerId>>,
 }
 
 /// A unit of work that was handed out.
@@ -124,11 +133,30 @@ pub struct Looked {
     pub next: Option<StripeId>,
 }
 
+/// The results of one search that concern space.
+#[derive(Debug, Default)]
+pub(crate) struct Costs {
+    /// The sums for the portion, if its volume has a budget.
+    pub(crate) trade: Option<Trade>,
+    /// The stripes before [`Looked::next`] whose re-encoding lacks space.
+    pub(crate) paused: Vec<Paused>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Paused {
+    pub(crate) stripe: StripeId,
+    pub(crate) volume: VolumeId,
+    /// The raw bytes by which the stripe would grow.
+    pub(crate) growth: u64,
+}
+
 /// The reason to rewrite a stripe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Why {
     AtRisk,
     Worn,
+    /// Its volume has a budget, and compacting it frees space.
+    Reclaimable,
     Misshapen,
     OldKey,
     Small,
@@ -150,6 +178,24 @@ struct Bad {
     is_scattered: bool,
     /// The parity of the volume's new stripes, if missing servers reduce it.
     reduced_parity: Option<u8>,
+    /// The width that it is expected to get.
+    width: Width,
+    /// An estimate from the stripe's record.
+    trade: Trade,
+}
+
+impl Bad {
+    /// Returns true if the reason still holds for the bytes that the stripe's extents really take.
+    fn is_confirmed(&self, record: &StripeRecord, live: u64, volume: &VolumeEntry) -> bool {
+        match self.why {
+            Why::Worn => 2 * live < u64::from(self.length.next_multiple_of(BLOCK)),
+            Why::Reclaimable => {
+                is_worth_the_reserve(record, live, volume)
+                    && Trade { live, ..self.trade }.gains(self.width)
+            }
+            _ => true,
+        }
+    }
 }
 
 /// The extents to rewrite next.
@@ -157,11 +203,12 @@ struct Work {
     volume: VolumeId,
     extents: Extents,
     is_urgent: bool,
+    trade: Option<Trade>,
 }
 
 /// Searches the next stripes for work, and records the work that it finds as handed out.
 pub fn find_compaction(read: &dyn Read, outlook: &mut Outlook) -> Result<Looked, StoreError> {
-    find_compaction_in(read, outlook, &Scope::default())
+    find_compaction_in(read, outlook, &Scope::default()).map(|(looked, _)| looked)
 }
 
 /// Like [`find_compaction`], within these limits.
@@ -169,13 +216,15 @@ pub(crate) fn find_compaction_in(
     read: &dyn Read,
     outlook: &mut Outlook,
     scope: &Scope,
-) -> Result<Looked, StoreError> {
-    let (bad, unexamined) = find_candidates(read, outlook, scope)?;
-    let (work, unfinished) = choose(read, outlook, &bad)?;
+) -> Result<(Looked, Costs), StoreError> {
+    let mut paused = Vec::new();
+    let (bad, unexamined) = find_candidates(read, outlook, scope, &mut paused)?;
+    let (work, unfinished) = choose(read, outlook, scope, &bad)?;
     let next = unfinished.or(unexamined);
-    let Some(Work { volume, extents, is_urgent }) = work.filter(|work| !work.extents.is_empty())
-    else {
-        return Ok(Looked { portion: None, next });
+    paused.retain(|one| next.is_none_or(|next| one.stripe < next));
+    let work = work.filter(|work| !work.extents.is_empty());
+    let Some(Work { volume, extents, is_urgent, trade }) = work else {
+        return Ok((Looked { portion: None, next }, Costs { trade: None, paused }));
     };
     let ids: BTreeSet<StripeId> = extents.iter().map(|(_, extent)| extent.stripe).collect();
     let mut stripes = Vec::with_capacity(ids.len());
@@ -183,14 +232,16 @@ pub(crate) fn find_compaction_in(
         stripes.extend(get(read, &keys::stripe(id))?.map(|stripe| stripe.record));
     }
     let portion = Portion { volume, extents, stripes, is_urgent, is_busy: outlook.is_busy };
-    Ok(Looked { portion: Some(portion), next })
+    Ok((Looked { portion: Some(portion), next }, Costs { trade, paused }))
 }
 
 /// Returns the next stripes that need rewriting, and the first stripe that was not examined.
+/// Adds those that lack space to `paused`.
 fn find_candidates(
     read: &dyn Read,
     outlook: &Outlook,
     scope: &Scope,
+    paused: &mut Vec<Paused>,
 ) -> Result<(Vec<Bad>, Option<StripeId>), StoreError> {
     let most = if outlook.only_at_risk { LOOK_FOR_RISK } else { LOOK };
     let encrypted = BTreeMap::from_iter(encryption::all(read)?);
@@ -205,91 +256,26 @@ fn find_candidates(
     for (count, found) in spans.iter().flat_map(|span| scan(read, span)).enumerate() {
         let (id, stripe) = found?;
         // All stripes at risk are equally urgent, so one portion of them is enough.
-        if count == most || (outlook.only_at_risk && bytes >= PORTION_BYTES) {
+        if count == most || (outlook.only_at_risk && bytes >= scale::bytes(PORTION_BYTES)) {
             return Ok((bad, Some(id)));
         }
         if outlook.handed.contains(&Item::Stripe(id)) {
             continue;
         }
         let key = encrypted.get(&stripe.volume).map(|is| is.newest);
-        if let Some(one) = examine(&stripe, outlook, scope, key) {
-            let is_in_portion = bad.first().is_none_or(|first| first.volume == one.volume);
-            bytes += if is_in_portion { one.bytes } else { 0 };
-            bad.push(one);
+        match examine(&stripe, outlook, scope, key) {
+            Some(Verdict::Rewrite(one)) => {
+                let is_in_portion = bad.first().is_none_or(|first| first.volume == one.volume);
+                bytes += if is_in_portion { one.bytes } else { 0 };
+                bad.push(one);
+            }
+            Some(Verdict::Paused(growth)) => {
+                paused.push(Paused { stripe: id, volume: stripe.volume, growth });
+            }
+            None => {}
         }
     }
     Ok((bad, None))
-}
-
-fn examine(stripe: &Stripe, outlook: &Outlook, scope: &Scope, key: Option<OpSeq>) -> Option<Bad> {
-    let StripeState::Live { parts, bytes, references } = stripe.state else { return None };
-    let found = outlook.volumes.binary_search_by_key(&stripe.volume, |volume| volume.id).ok()?;
-    let (volume, length) = (&outlook.volumes[found], stripe.record.content_bytes());
-    let domains = outlook.domains.get(&volume.class).copied().unwrap_or(0);
-    let (is, now) = (stripe.record.width, volume.stripe_width(domains, length)?);
-    let at_best = volume.stripe_width(usize::MAX, length)?;
-    let is_better = now == at_best || (now.parity == is.parity && now.data > is.data);
-    let is_lent = volume.class == StorageClass::LENT;
-    let parity_min = is.parity.min(parity_to_keep(volume, outlook.lenders.len()));
-    let is_foreign = |place: &ShardPlace| match is_lent {
-        true => !outlook.lenders.contains(&place.server),
-        false => {
-            outlook.classes.get(&place.server).is_some_and(|class| !volume.class.takes(*class))
-        }
-    };
-    let is_fast = |place: &ShardPlace| {
-        volume.class == StorageClass::NONE
-            && outlook.classes.get(&place.server) == Some(&StorageClass::FAST)
-    };
-    // A stripe with a fast shard is widened after it has moved down. One that is too wide cannot
-    // wait, because its shards may have nowhere to move.
-    let can_wait = stripe.record.shards.iter().any(is_fast) && is.total() <= now.total();
-    let is_misplaced = stripe.record.shards.iter().any(|it| is_foreign(it) && !is_fast(it));
-    let is_misshapen = is_misplaced || (now != is && is_better && !can_wait);
-    // Long extents of other files can hide short ones in a stripe's sums. There are few changed
-    // stripes, so their references are read in any case.
-    let is_scattered = (may_be_fragmented(parts, bytes) || (scope.changed.is_some() && parts > 0))
-        && stripe.birth >= scope.open_from
-        && !scope.cramped.contains(&stripe.volume);
-    // Clones count in full, as they do in a portion. Otherwise a portion might hold only one small
-    // stripe, which would be rewritten forever.
-    let weight = bytes.max(u64::from(parts) * u64::from(BLOCK)).max(length.into());
-    let is_small = weight < SMALL && references <= SMALL_REFERENCES;
-    let keeps_width = now.parity >= is.parity && now.data >= is.data;
-    let is_worn = length >= WORN_MIN
-        && 2 * bytes.max(u64::from(references) * u64::from(BLOCK)) < u64::from(length);
-    let why = if now.parity > is.parity {
-        Why::AtRisk
-    } else if outlook.only_at_risk {
-        return None;
-    } else if now.parity < parity_min {
-        // The rest of a worn stripe may still fit on nearly full servers, and frees space there.
-        let with_full = volume.stripe_width(*scope.writable.get(&volume.class)?, length)?;
-        (is_worn && with_full.parity >= parity_min).then_some(Why::Worn)?
-    } else if is_misshapen {
-        Why::Misshapen
-    } else if stripe.record.codec.seal().map(|seal| seal.key.birth) != key {
-        Why::OldKey
-    } else if is_worn {
-        Why::Worn
-    } else if is_small && keeps_width && stripe.birth <= outlook.quiet {
-        Why::Small
-    } else if is_scattered {
-        Why::Scattered
-    } else {
-        return None;
-    };
-    Some(Bad {
-        id: stripe.record.id,
-        why,
-        volume: stripe.volume,
-        length,
-        bytes,
-        references,
-        is_fast: stripe.record.shards.iter().all(is_fast),
-        is_scattered,
-        reduced_parity: (now.parity < at_best.parity).then_some(now.parity),
-    })
 }
 
 /// Returns the parity that rewritten data must keep if it has that much. This is the volume's,
@@ -327,10 +313,13 @@ pub(crate) fn lowers_parity(
 fn choose(
     read: &dyn Read,
     outlook: &mut Outlook,
+    scope: &Scope,
     bad: &[Bad],
 ) -> Result<(Option<Work>, Option<StripeId>), StoreError> {
     let start = bad.first().map(|first| first.id);
-    let gather = |one: &Bad, extents| Some(Work { volume: one.volume, extents, is_urgent: false });
+    let gather = |one: &Bad, extents| {
+        Some(Work { volume: one.volume, extents, is_urgent: false, trade: None })
+    };
     let mut windows = Windows::new(read);
     let mut batch =
         Vec::from_iter(bad.iter().filter(|one| !matches!(one.why, Why::Small | Why::Scattered)));
@@ -338,6 +327,9 @@ fn choose(
         batch = company(bad);
     }
     if batch.iter().all(|one| one.why != Why::AtRisk) {
+        if let Some(&&Bad { volume, .. }) = batch.iter().find(|one| one.why == Why::Reclaimable) {
+            batch = scope.budgets[&volume].emptiest(bad.iter().filter(|one| one.volume == volume));
+        }
         // Defragmenting its windows may also empty a stripe, and avoids moving the same data twice.
         let is_to_be_emptied = |one: &Bad| matches!(one.why, Why::Worn | Why::Small);
         for one in batch.iter().filter(|one| one.is_scattered && is_to_be_emptied(one)) {
@@ -345,12 +337,18 @@ fn choose(
                 return Ok((gather(one, extents), start));
             }
         }
+    } else {
+        batch.retain(|one| one.why != Why::Reclaimable);
     }
     if let Some(&first) = batch.first() {
         batch.retain(|one| one.is_fast == first.is_fast);
-        let (volume, is_urgent) = (first.volume, outlook.only_at_risk || outlook.is_short);
-        let extents = empty(read, outlook, volume, &batch)?;
-        return Ok((Some(Work { volume, extents, is_urgent }), start));
+        let volume = first.volume;
+        let is_urgent = outlook.only_at_risk || outlook.is_short || first.why == Why::Reclaimable;
+        let mut extents = empty(read, outlook, volume, &batch)?;
+        let has_budget = scope.budgets.contains_key(&volume);
+        let sums = confirm(read, outlook, &batch, has_budget, &mut extents)?;
+        let trade = has_budget.then_some(sums);
+        return Ok((Some(Work { volume, extents, is_urgent, trade }), start));
     }
     for one in bad.iter().filter(|one| one.is_scattered) {
         match windows.open(outlook, one)? {
@@ -385,7 +383,9 @@ fn empty(
     for one in batch.iter().filter(|one| one.volume == volume).take(PORTION_STRIPES) {
         // Files that share data must move together, or each would get its own copy.
         references += one.references as usize;
-        if bytes > 0 && (bytes + one.bytes > PORTION_BYTES || references > PORTION_EXTENTS) {
+        if bytes > 0
+            && (bytes + one.bytes > scale::bytes(PORTION_BYTES) || references > PORTION_EXTENTS)
+        {
             break;
         }
         bytes += one.bytes;
@@ -422,14 +422,30 @@ fn empty(
             break;
         }
     }
-    // A file's last block counts in full, and only the extents show how many such blocks a stripe
-    // has.
-    for one in batch.iter().filter(|one| one.why == Why::Worn && stripes.contains(&one.id)) {
-        let own = extents.iter().filter(|(_, extent)| extent.stripe == one.id);
-        let blocks: u32 = own.map(|(_, extent)| extent.length.div_ceil(BLOCK)).sum();
-        if 2 * blocks >= one.length.div_ceil(BLOCK) {
+    Ok(extents)
+}
+
+/// Removes the extents of stripes that are fuller than their records suggest, and returns the sums
+/// for the rest. A file's last block counts in full, and only the extents show those blocks.
+fn confirm(
+    read: &dyn Read,
+    outlook: &Outlook,
+    batch: &[&Bad],
+    has_budget: bool,
+    extents: &mut Extents,
+) -> Result<Trade, StoreError> {
+    let (live, mut sum) = (live_bytes(extents), Trade::default());
+    for (one, &live) in batch.iter().filter_map(|one| Some((one, live.get(&one.id)?))) {
+        let live = live.min(one.length.into());
+        let known = get(read, &keys::stripe(one.id))?.zip(outlook.volume(one.volume));
+        let is_affordable = !has_budget || Trade { live, ..one.trade }.growth(one.width) == 0;
+        if is_affordable
+            && known.is_some_and(|(stripe, volume)| one.is_confirmed(&stripe.record, live, volume))
+        {
+            sum = Trade { live: sum.live + live, freed: sum.freed + one.trade.freed };
+        } else {
             extents.retain(|(_, extent)| extent.stripe != one.id);
         }
     }
-    Ok(extents)
+    Ok(sum)
 }

@@ -16,7 +16,7 @@ use super::super::super::txn::{get, scan};
 use super::{Bad, Extents, Item, Outlook};
 use crate::env::knob;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::{Extent, Ino, OpSeq, StripeId, VolumeId};
+use crate::types::{Extent, Ino, OpSeq, StripeId, VolumeId, scale};
 
 /// A window is worth defragmenting if its extents or its runs are shorter than this on average ...
 const SCATTERED: u64 = 64 << 10;
@@ -32,7 +32,7 @@ const SEEK: usize = 16;
 
 /// Returns true if these sums of a stripe, or of a window in it, suggest a fragmented file.
 pub(super) fn may_be_fragmented(parts: u32, bytes: u64) -> bool {
-    u64::from(parts) * SCATTERED > bytes || parts >= MANY_PARTS
+    u64::from(parts) * scale::bytes(SCATTERED) > bytes || parts >= MANY_PARTS
 }
 
 /// The result of opening the windows of a stripe.
@@ -148,7 +148,9 @@ fn is_worth_gathering(extents: &[Extent], end: u64, ages: &Ages) -> bool {
         extents_after += usize::from(!merges);
     }
     // A run may end in one new stripe and continue in the next.
-    let shrinks = |now: usize, after| now >= FEWER * (after + 2) && now as u64 * SCATTERED > bytes;
+    let shrinks = |now: usize, after| {
+        now >= FEWER * (after + 2) && now as u64 * scale::bytes(SCATTERED) > bytes
+    };
     shrinks(runs, runs_after) || shrinks(extents.len(), extents_after)
 }
 

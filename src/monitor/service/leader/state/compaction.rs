@@ -20,8 +20,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use super::rewrites::Rewrites;
 use crate::env::knob;
-use crate::monitor::namespace::query::{ChangedStripes, Item, Looked, Outlook, Scope};
+use crate::monitor::namespace::query::{
+    Budget, ChangedStripes, Costs, Item, Looked, Outlook, Scope,
+};
 use crate::monitor::service::origin::OriginId;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{OpSeq, StorageClass, StripeId, VolumeEntry, VolumeId, Width};
@@ -47,9 +50,11 @@ pub(crate) enum Walk {
 #[derive(Debug, Default)]
 pub(crate) struct Conditions {
     /// The width of each volume's new stripes.
-    pub(crate) widths: Vec<Option<Width>>,
+    pub(crate) widths: BTreeMap<VolumeId, Option<Width>>,
     /// The volumes that have too little free space for defragmentation.
     pub(crate) cramped: BTreeSet<VolumeId>,
+    /// The volumes whose rewrites must cost no space.
+    pub(crate) budgets: BTreeMap<VolumeId, Budget>,
 }
 
 /// Whether a pass opens the windows of all stripes.
@@ -91,6 +96,7 @@ pub(crate) struct Compaction {
     nothing_since: Option<OpSeq>,
     /// The action at which a pass proved that there was no work.
     tidy_at: Option<OpSeq>,
+    pub(crate) rewrites: Rewrites,
 }
 
 impl Compaction {
@@ -102,6 +108,20 @@ impl Compaction {
     /// Lets another janitor take over if the disconnected caller was the worker.
     pub(crate) fn gone(&mut self, who: OriginId) {
         self.worker.take_if(|(worker, _)| *worker == who);
+    }
+
+    /// Returns true if compaction may soon free space in a volume that has a budget now.
+    pub(crate) fn may_free(&self, volume: VolumeId, freed_at: Duration, now: Duration) -> bool {
+        let is_unsearched = !self.conditions.budgets.contains_key(&volume);
+        self.worker.is_some_and(|(_, until)| now < until)
+            && (is_unsearched || self.rewrites.may_free(volume, freed_at, now))
+    }
+
+    /// Returns the raw bytes by which a volume would grow, if its re-encoding still lacks space.
+    pub(crate) fn paused(&self, volume: VolumeId) -> Option<u64> {
+        let Conditions { cramped, budgets, .. } = &self.conditions;
+        let is_short = cramped.contains(&volume) || budgets.contains_key(&volume);
+        self.rewrites.paused(volume).filter(|_| is_short)
     }
 
     /// Takes the stripes for the next walk over changes, if the last one has ended.
@@ -130,19 +150,12 @@ impl Compaction {
             return Vec::new();
         }
         self.worker = Some((who, now + JANITOR_TIMEOUT));
-        let before = std::mem::replace(&mut self.conditions, conditions);
-        if !before.cramped.is_subset(&self.conditions.cramped) {
-            // Windows were skipped that can now be defragmented.
-            (self.depth, self.nothing_since, self.tidy_at) = (Depth::default(), None, None);
-        }
-        if before.widths != self.conditions.widths {
-            self.pass = Outlook { only_at_risk: true, ..Outlook::default() };
-            (self.depth, self.nothing_since, self.tidy_at) = (Depth::default(), None, None);
-        }
+        self.adapt(conditions, now);
         if self.pass.only_at_risk {
             return vec![Walk::Pass];
         }
         if self.tidy_at == Some(latest) {
+            self.rewrites.still_tidy(now);
             return Vec::new();
         }
         if self.pass.from == StripeId(0) {
@@ -157,6 +170,31 @@ impl Compaction {
         }
     }
 
+    /// Restarts as much of the search as the new conditions require.
+    fn adapt(&mut self, conditions: Conditions, now: Duration) {
+        let before = std::mem::replace(&mut self.conditions, conditions);
+        let Conditions { widths, cramped, budgets } = &mut self.conditions;
+        for &volume in budgets.keys() {
+            // Nearly full servers change the widths all the time. Restarting the pass for that
+            // would keep it from compacting, and there is no space for more parity anyway.
+            widths.insert(volume, before.widths.get(&volume).copied().flatten());
+            if !before.budgets.contains_key(&volume) {
+                self.rewrites.expect_work(volume, now);
+            }
+        }
+        if before.budgets != *budgets {
+            (self.nothing_since, self.tidy_at) = (None, None);
+        }
+        if !before.cramped.is_subset(cramped) {
+            // Windows were skipped that can now be defragmented.
+            (self.depth, self.nothing_since, self.tidy_at) = (Depth::default(), None, None);
+        }
+        if before.widths != *widths {
+            self.pass = Outlook { only_at_risk: true, ..Outlook::default() };
+            (self.depth, self.nothing_since, self.tidy_at) = (Depth::default(), None, None);
+        }
+    }
+
     /// Returns the position and the limits of a walk's next search.
     pub(crate) fn resume(&mut self, walk: Walk, now: Duration) -> (Outlook, Scope) {
         let changed = self.changed.as_ref().filter(|_| walk == Walk::Changed).cloned();
@@ -166,13 +204,25 @@ impl Compaction {
             (None, Depth::Thorough { .. }) => OpSeq(0),
         };
         let outlook = Outlook { quiet: self.quiet(now), ..std::mem::take(self.position(walk)) };
-        let cramped = self.conditions.cramped.clone();
-        (outlook, Scope { changed, open_from, cramped, ..Scope::default() })
+        let (cramped, budgets) = (self.conditions.cramped.clone(), self.conditions.budgets.clone());
+        (outlook, Scope { changed, open_from, cramped, budgets, ..Scope::default() })
     }
 
     /// Records the result of a search.
-    pub(crate) fn looked(&mut self, walk: Walk, outlook: Outlook, looked: &Looked, now: Duration) {
+    pub(crate) fn looked(
+        &mut self,
+        walk: Walk,
+        outlook: Outlook,
+        looked: &Looked,
+        costs: &Costs,
+        now: Duration,
+    ) {
         let is_full_pass = walk == Walk::Pass && !outlook.only_at_risk;
+        let found = looked.portion.as_ref().map(|portion| portion.volume);
+        self.rewrites.searched(found, costs, is_full_pass);
+        if is_full_pass && looked.next.is_none() {
+            self.rewrites.end_pass();
+        }
         *self.position(walk) = looked.next.map(|next| advance(outlook, next)).unwrap_or_default();
         if looked.portion.is_some() {
             (self.nothing_since, self.last_found) = (None, Some(walk));
@@ -196,6 +246,7 @@ impl Compaction {
     }
 
     fn begin_pass(&mut self, now: Duration, latest: OpSeq) {
+        self.rewrites.begin_pass(now);
         (self.nothing_since, self.tidy_at) = (None, None);
         if !matches!(self.depth, Depth::Light { until, .. } if now < until) {
             let quiet = self.quiet(now);
@@ -237,10 +288,10 @@ fn advance(mut outlook: Outlook, next: StripeId) -> Outlook {
 pub(crate) fn widths(
     volumes: &[VolumeEntry],
     domains: &BTreeMap<StorageClass, usize>,
-) -> Vec<Option<Width>> {
+) -> BTreeMap<VolumeId, Option<Width>> {
     let width = |volume: &VolumeEntry| {
         let domains = domains.get(&volume.class).copied().unwrap_or(0);
-        volume.stripe_width(domains, STRIPE_BYTES_MAX)
+        (volume.id, volume.stripe_width(domains, STRIPE_BYTES_MAX))
     };
     volumes.iter().map(width).collect()
 }
@@ -260,7 +311,7 @@ mod tests {
         let policy = VolumePolicy::of_width(Width { data: 2, parity: 1 });
         let domains = BTreeMap::from([(StorageClass::default(), domains)]);
         let widths = widths(&[VolumeEntry::new(VolumeId::ROOT, &policy)], &domains);
-        Conditions { widths, cramped: BTreeSet::new() }
+        Conditions { widths, ..Conditions::default() }
     }
 
     /// Returns the result of a search that found nothing, up to stripe `next` or to the end.
@@ -294,7 +345,7 @@ mod tests {
             let walk = *self.begin(ONE, at(seconds), OpSeq(latest), conditions).first()?;
             let (outlook, scope) = self.resume(walk, at(seconds));
             let Outlook { only_at_risk, from, quiet, .. } = outlook;
-            self.looked(walk, outlook, looked, at(seconds));
+            self.looked(walk, outlook, looked, &Costs::default(), at(seconds));
             Some(Search { walk, only_at_risk, from: from.0, quiet: quiet.0, scope })
         }
 
@@ -373,6 +424,21 @@ mod tests {
         assert_eq!(search.scope.cramped, cramped().cramped);
         assert!(compaction.search((7, 5), cramped(), &nothing(None)).is_none());
         assert!(compaction.search((8, 5), with(3), &nothing(None)).is_some());
+    }
+
+    #[test]
+    fn full_servers_wake_the_search_and_do_not_restart_its_pass() {
+        let mut compaction = Compaction::started();
+        let full = |domains| Conditions {
+            budgets: [(VolumeId::ROOT, Budget::default())].into(),
+            ..with(domains)
+        };
+        compaction.search((6, 5), with(3), &nothing(None));
+        assert!(compaction.search((7, 5), with(3), &nothing(None)).is_none());
+        assert!(compaction.search((8, 5), full(3), &nothing(Some(100))).is_some());
+        assert!(compaction.may_free(VolumeId::ROOT, at(0), at(8)));
+        assert_eq!(compaction.search((9, 5), full(0), &nothing(None)).unwrap().from, 100);
+        assert!(!compaction.may_free(VolumeId::ROOT, at(0), at(9)));
     }
 
     #[test]
