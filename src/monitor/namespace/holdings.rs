@@ -23,10 +23,12 @@ use super::keys::{self, Keyed};
 use super::level::level;
 use super::records::{Dead, Holding, Protection, Size, Snapshot, Volume};
 use super::txn::{Txn, exists, get, parse, scan};
-use super::usage;
+use super::{mirrors, usage};
+use crate::env::steady::Aging;
 use crate::monitor::store::{Batch, Read, StoreError};
 use crate::types::level::RETENTION_LEVEL;
 use crate::types::{OpSeq, VolumeId};
+use crate::wire::queries::SnapshotId;
 
 /// The metadata that a snapshot from below level 4 is assumed to hold, in bytes.
 const UNCOUNTED_METADATA: u64 = 1 << 20;
@@ -128,7 +130,7 @@ pub(crate) struct Footprint {
     pub(crate) live_bytes: u64,
     /// The bytes of live and kept files, and the metadata of kept ones.
     pub(crate) total: Size,
-    /// Kept bytes that no named or protected snapshot shows. `df` counts them as free.
+    /// Kept bytes that no named or protected snapshot shows, and no running mirror needs.
     pub(crate) yielding_bytes: u64,
     /// Kept bytes that no snapshot shows any more, and that are being freed.
     pub(crate) leaving_bytes: u64,
@@ -137,27 +139,39 @@ pub(crate) struct Footprint {
 }
 
 /// A snapshot, and the space that dropping it could free.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Held {
     pub(crate) name: String,
     /// When it was made, in seconds since 1970.
     pub(crate) time: i64,
-    /// The size of the records that no later, named or protected snapshot shows.
+    /// The size of the records that no later, named or protected snapshot shows, without
+    /// `in_use_bytes`.
     pub(crate) size: Size,
     /// The index of the first snapshot that must go with this one to free those bytes.
     pub(crate) bytes_from: usize,
     /// The same for the metadata.
     pub(crate) metadata_from: usize,
+    /// The bytes that a temporary snapshot in use also shows, such as that of a running mirror.
+    pub(crate) in_use_bytes: u64,
+    /// The index of the first snapshot that must go with this one to free those.
+    pub(crate) in_use_from: usize,
 }
 
 /// Returns the footprint of every volume. The work grows with the snapshots, not with the files.
-pub(crate) fn footprints(read: &dyn Read) -> Result<Vec<Footprint>, StoreError> {
+pub(crate) fn footprints(
+    read: &dyn Read,
+    ages: Aging,
+    is_read: impl Fn(SnapshotId) -> bool,
+) -> Result<Vec<Footprint>, StoreError> {
     let counted_since = match get(read, &keys::holdings_since())? {
         Some(counter) => OpSeq(counter.value),
         None => OpSeq(u64::MAX),
     };
     let of = |(volume, record): (VolumeId, Volume)| {
-        let found = footprint(read, volume, counted_since)?;
+        let is_in_use = |op, snapshot: &Snapshot| {
+            mirrors::is_new(snapshot, ages) || is_read(SnapshotId { volume, op })
+        };
+        let found = footprint(read, volume, counted_since, is_in_use)?;
         Ok(Footprint { quota_bytes: record.policy.bytes_max, ..found })
     };
     scan(read, &keys::all::<Volume>()).map(|found| found.and_then(of)).collect()
@@ -167,9 +181,11 @@ fn footprint(
     read: &dyn Read,
     volume: VolumeId,
     counted_since: OpSeq,
+    is_in_use: impl Fn(OpSeq, &Snapshot) -> bool,
 ) -> Result<Footprint, StoreError> {
     let protection = get(read, &keys::protection(volume))?;
     let (mut ops, mut pins, mut snapshots) = (Vec::new(), Vec::new(), Vec::new());
+    let mut in_use = Vec::new();
     for found in scan(read, &keys::snapshots(volume)) {
         let ((_, op), snapshot) = found?;
         if snapshot.deleted {
@@ -178,10 +194,12 @@ fn footprint(
         let covers = |protection: &Protection| protection.covers(op);
         if snapshot.is_named() || protection.as_ref().is_some_and(covers) {
             pins.push(op);
+        } else if snapshot.is_temporary() && is_in_use(op, &snapshot) {
+            in_use.push(op);
         }
         let (name, time, own) = (snapshot.name, snapshot.time.seconds, ops.len());
-        let size = Size::default();
-        snapshots.push(Held { name, time, size, bytes_from: own, metadata_from: own });
+        let held = Held { name, time, ..Held::default() };
+        snapshots.push(Held { bytes_from: own, metadata_from: own, in_use_from: own, ..held });
         ops.push(op);
     }
 
@@ -190,7 +208,8 @@ fn footprint(
         let ((_, last), Holding { since }) = found?;
         // A deleted snapshot has its record until it is swept.
         let Some(index) = ops.partition_point(|op| *op <= last).checked_sub(1) else { continue };
-        let pin = pins[..pins.partition_point(|op| *op <= last)].last();
+        let [pin, used] =
+            [&pins, &in_use].map(|ops| ops[..ops.partition_point(|op| *op <= last)].last());
         let held = &mut snapshots[index];
         for (since, size) in since.range(..=ops[index]) {
             counted += *size;
@@ -198,12 +217,19 @@ fn footprint(
                 continue;
             }
             let first = ops.partition_point(|op| op < since);
-            held.size += *size;
+            held.size.metadata += size.metadata;
             held.metadata_from = held.metadata_from.min(first);
-            if size.bytes > 0 {
-                held.bytes_from = held.bytes_from.min(first);
+            if size.bytes == 0 {
+                continue;
             }
-            yielding_bytes += size.bytes;
+            if used.is_some_and(|used| since <= used) {
+                held.in_use_bytes += size.bytes;
+                held.in_use_from = held.in_use_from.min(first);
+            } else {
+                held.size.bytes += size.bytes;
+                held.bytes_from = held.bytes_from.min(first);
+                yielding_bytes += size.bytes;
+            }
         }
     }
 

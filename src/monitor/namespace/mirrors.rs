@@ -104,6 +104,11 @@ pub(crate) fn all(read: &dyn Read) -> Result<Vec<MirrorRecord>, StoreError> {
     found.map(|found| found.map(|(_, record)| record)).collect()
 }
 
+/// Returns true if a temporary snapshot is so new that its reader may not have begun yet.
+pub(super) fn is_new(snapshot: &Snapshot, ages: Aging) -> bool {
+    ages.of(snapshot.time.seconds) < UNUSED_S
+}
+
 /// Returns the temporary snapshots that are no longer needed, by volume and name.
 pub(super) fn unused(
     read: &dyn Read,
@@ -118,7 +123,7 @@ pub(super) fn unused(
         if snapshot.is_temporary()
             && !snapshot.deleted
             && !bases.contains(&snapshot.name)
-            && ages.of(snapshot.time.seconds) >= UNUSED_S
+            && !is_new(&snapshot, ages)
             && !is_read(SnapshotId { volume, op })
         {
             unused.push((volume, snapshot.name));

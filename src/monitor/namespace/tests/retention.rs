@@ -4,6 +4,7 @@
 use super::history::file_in_volume;
 use super::model::{Run, STEPS};
 use super::*;
+use crate::env::steady::Aging;
 use crate::monitor::namespace::query::Footprint;
 use crate::wire::events::EventKind;
 
@@ -28,7 +29,12 @@ impl World {
     }
 
     pub(super) fn footprint(&self) -> Footprint {
-        query::footprints(&self.store).unwrap().remove(0)
+        self.footprints().remove(0)
+    }
+
+    /// Returns the footprints at a time when no temporary snapshot is in use any more.
+    fn footprints(&self) -> Vec<Footprint> {
+        query::footprints(&self.store, Aging::settled(1 << 40), |_| false).unwrap()
     }
 
     /// Creates a file with that many blocks.
@@ -200,5 +206,5 @@ fn a_volume_can_be_removed_before_its_deleted_history_is_swept() {
     world.verify();
     world.sweep();
     world.verify();
-    assert_eq!((world.live_stripes(), query::footprints(&world.store).unwrap().len()), (vec![], 1));
+    assert_eq!((world.live_stripes(), world.footprints().len()), (vec![], 1));
 }

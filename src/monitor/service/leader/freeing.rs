@@ -24,11 +24,11 @@ impl Leadership {
         for ino in inos {
             match query::is_quick_to_free(&*self.store, ino)? {
                 true => small.push(ino),
-                false => while self.submit(Action::Free { ino }).await? == Outcome::Partly {},
+                false => while self.free(Action::Free { ino }).await? == Outcome::Partly {},
             }
         }
         for some in small.chunks(TOGETHER_MAX) {
-            try_join_all(some.iter().map(|&ino| self.submit(Action::Free { ino }))).await?;
+            try_join_all(some.iter().map(|&ino| self.free(Action::Free { ino }))).await?;
         }
         Ok(())
     }
@@ -44,8 +44,14 @@ impl Leadership {
         let next = volumes.iter().find(|volume| Some(**volume) > last).or(volumes.first());
         let Some(&volume) = next else { return Ok(None) };
         let before = self.member.machine.time_swept();
-        try_join_all((0..TOGETHER_MAX).map(|_| self.submit(Action::Sweep { volume }))).await?;
+        try_join_all((0..TOGETHER_MAX).map(|_| self.free(Action::Sweep { volume }))).await?;
         tokio::time::sleep(self.member.machine.time_swept() - before).await;
         Ok(Some(volume))
+    }
+
+    async fn free(&self, action: Action) -> Result<Outcome, Refusal> {
+        let outcome = self.submit(action).await?;
+        *self.freed_at.lock() = self.clock.monotonic();
+        Ok(outcome)
     }
 }

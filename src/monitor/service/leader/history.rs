@@ -9,12 +9,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Leadership;
-use super::state::giving_way::{Drops, GivingWay, Shortage, Situation};
+use super::state::giving_way::{Drops, GivingWay, Shortage, Situation, yielding_bytes};
+use crate::env::sometimes;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::monitor::store::StoreError;
 use crate::types::level::RETENTION_LEVEL;
-use crate::types::{Ino, OpSeq};
+use crate::types::{Ino, OpSeq, SessionId};
 use crate::wire::metadata::Refusal;
 
 /// How often the leader checks whether space is short.
@@ -82,12 +83,13 @@ impl Leadership {
             return Ok(());
         }
         let deleting = self.state.lock().servers.deleting();
+        let (ages, is_read) = (self.ages(), self.state.lock().snapshot_reads.at(now));
         let survey = self.on_snapshot(move |read| {
             let garbage = match is_short && query::is_deleting(read, &deleting)? {
                 true => Some(query::bytes_to_delete(read, &deleting)?),
                 false => None,
             };
-            Ok((query::footprints(read)?, garbage))
+            Ok((query::footprints(read, ages, is_read)?, garbage))
         });
         let (mut footprints, garbage) = survey.await?;
         *surveyed = Some((latest, now + SURVEY_REST * self.clock.monotonic().saturating_sub(now)));
@@ -96,11 +98,23 @@ impl Leadership {
             footprints.iter_mut().for_each(|footprint| footprint.leaving_bytes = 0);
         }
 
-        let yielding = footprints.iter().map(|one| (one.volume, one.yielding_bytes)).collect();
-        let (mut shortages, volumes): (BTreeMap<_, _>, _) = {
-            let servers = &mut self.state.lock().servers;
-            servers.histories_hold(yielding);
-            (servers.shortages(&garbage.unwrap_or_default()), servers.volumes().to_vec())
+        let yielding = footprints.iter().map(|one| (one.volume, yielding_bytes(one))).collect();
+        let garbage = garbage.unwrap_or_default();
+        let (mut shortages, classes, volumes) = {
+            let state = &mut *self.state.lock();
+            state.servers.histories_hold(yielding);
+            let shortages = state.servers.shortages(&garbage);
+            let mut classes = BTreeMap::new();
+            for class in shortages.keys().filter_map(|shortage| shortage.class()) {
+                let mut circumstances = state.servers.circumstances(class, &garbage, now);
+                circumstances.is_settled &= !state.rebuild.is_moving_shards(class, now);
+                let volume = state.servers.volumes().iter().find(|it| it.class == class);
+                // Awaiting a search after each removal could postpone the drops forever.
+                circumstances.is_making_space = state.rebuild.is_rebalancing_now(now)
+                    || volume.is_some_and(|it| state.is_compacting(it.id, Duration::ZERO, now));
+                classes.insert(class, circumstances);
+            }
+            (shortages, classes, state.servers.volumes().to_vec())
         };
         if !is_short {
             // Any shortage began during the survey, which therefore has not counted the garbage.
@@ -110,13 +124,16 @@ impl Leadership {
         let (shortages, footprints, volumes) = (&shortages, &footprints, &volumes);
         let time = self.clock.now();
         let last_drop = query::shortened(&*self.store)?.iter().map(|one| one.time).max();
-        let situation = Situation { shortages, footprints, volumes, last_drop, time, now };
+        let situation =
+            Situation { shortages, classes: &classes, footprints, volumes, last_drop, time, now };
         self.drop_early(planner.plan(&situation)).await
     }
 
     async fn drop_early(&self, drops: Drops) -> Result<(), Refusal> {
         for (volume, names) in drops {
+            sometimes!("history gives way");
             log::warn!("space is short: volume {volume} loses {} of its snapshots", names.len());
+            self.state.lock().servers.history_dropped(self.clock.monotonic());
             if query::level(&*self.store)? >= RETENTION_LEVEL {
                 self.submit(Action::DropHistory { volume, names: Vec::from_iter(names) }).await?;
                 self.orphaned.notify_one();
@@ -129,12 +146,23 @@ impl Leadership {
         Ok(())
     }
 
-    /// Returns true if space is being freed in an inode's volume.
-    pub(super) fn is_freeing(&self, ino: Ino) -> Result<bool, StoreError> {
+    /// Returns true if a session that has no space for a write to an inode's volume should wait. A
+    /// mount's question is a reason to drop history, but a janitor's is not.
+    pub(super) fn is_freeing(&self, session: SessionId, ino: Ino) -> Result<bool, StoreError> {
         let Some(volume) = query::volume_of(&*self.store, ino)? else { return Ok(false) };
-        let removed_at = *self.removed_at.lock();
-        Ok(self.clock.monotonic() < removed_at + CLOSE_TIMEOUT
-            || self.deletes.load(Ordering::Relaxed)
-            || self.state.lock().servers.has_history_to_give(volume))
+        let is_mount =
+            query::session(&*self.store, session)?.is_some_and(|it| it.client.is_mount());
+        let now = self.clock.monotonic();
+        let is_deleting =
+            now < *self.removed_at.lock() + CLOSE_TIMEOUT || self.deletes.load(Ordering::Relaxed);
+        if !is_mount {
+            return Ok(is_deleting);
+        }
+        let freed_at = *self.freed_at.lock();
+        let state = &mut *self.state.lock();
+        Ok(state.servers.writer_waits(volume, now)
+            || is_deleting
+            || state.is_compacting(volume, freed_at, now)
+            || state.rebuild.is_rebalancing_now(now))
     }
 }

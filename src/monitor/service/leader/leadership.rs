@@ -60,6 +60,8 @@ pub(crate) struct Leadership {
     pub(crate) is_read_only: AtomicBool,
     /// The time of the latest removal of a name.
     pub(crate) removed_at: Mutex<Duration>,
+    /// When the data of a removed file or a deleted snapshot was last freed.
+    pub(crate) freed_at: Mutex<Duration>,
     /// Notified when sessions may have begun to close without a request to close them.
     pub(crate) closing: Notify,
     /// Notified when a server has registered.
@@ -111,6 +113,7 @@ impl Leadership {
             deletes: AtomicBool::default(),
             is_read_only: AtomicBool::new(is_read_only),
             removed_at: Mutex::default(),
+            freed_at: Mutex::default(),
             closing: Notify::new(),
             ping_wanted: Notify::new(),
             walk_wanted: Notify::new(),

@@ -86,7 +86,7 @@ impl Leadership {
                 Ok((self.space(*ino)?.map(Answer::Space), Vec::new(), Vec::new()))
             }
             Query::Freeing { ino } => {
-                Ok((Ok(Answer::Freeing(self.is_freeing(*ino)?)), Vec::new(), Vec::new()))
+                Ok((Ok(Answer::Freeing(self.is_freeing(session, *ino)?)), Vec::new(), Vec::new()))
             }
             Query::Key { volume, birth } => {
                 Ok((self.lend_key(*volume, *birth).await?.map(Answer::Key), Vec::new(), Vec::new()))

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
+use crate::monitor::service::leader::state::servers::Reading;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::types::{Epoch, ServerId, ShardHash, TicketKey};
@@ -117,6 +118,8 @@ impl Leadership {
             );
             self.note_damage(server, lost.len())?;
         }
+        let sizes = reaped.iter().map(|shard| query::shard_bytes(&*self.store, shard.stripe));
+        let deleted_bytes = sizes.sum::<Result<u64, _>>()?;
         if known.is_some() && !reaped.is_empty() {
             self.forget_unneeded((server, epoch), &reaped)?;
             self.submit(Action::Reaped { server, shards: reaped }).await?;
@@ -126,6 +129,8 @@ impl Leadership {
             self.heard_of_restores((server, epoch), restored, &unrestored).await?;
             self.list_unwanted(server, &stored)?;
             (reap, ordered) = self.to_delete(server, usage, heartbeat.deletes).await?;
+            let reading = Reading { usage, deleted_bytes, has_orders: !reap.is_empty() };
+            self.state.lock().servers.deleted(server, reading, self.clock.monotonic());
             restore = self.restores_for(caller, server);
         }
         let reply = HeartbeatReply {

@@ -41,6 +41,14 @@ pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
         let text = format!("{count} lost history too: `okapifs events` names them");
         reasons.push(Reason::warn("history-dropped", text).about(rest.iter().map(|one| &one.path)));
     }
+    if !snapshot.freeing_nothing.is_empty() {
+        let names = Vec::from_iter(snapshot.freeing_nothing.iter().map(String::as_str));
+        let text = format!(
+            "space is short, but deleting data has freed none on {}, so history is kept: exclude the servers' directories from ZFS and btrfs snapshots and delete the existing ones, or find the program that fills these disks",
+            listed(&names)
+        );
+        reasons.push(Reason::warn("frees-nothing", text).about(names));
+    }
     let mut full = Vec::new();
     for protection in &snapshot.protections {
         let found = snapshot.volumes.iter().find(|volume| volume.entry.id == protection.volume);

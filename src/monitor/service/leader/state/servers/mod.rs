@@ -8,9 +8,15 @@
 //! narrower. [`rebuild`](super::rebuild) decides what the servers' status means for the data.
 
 mod away;
+mod budgets;
 mod closed;
 mod copies;
 mod doubts;
+pub(crate) mod full;
+mod grace;
+mod reboots;
+mod relief;
+mod retaining;
 mod room;
 mod turns;
 
@@ -19,16 +25,18 @@ use std::time::Duration;
 
 pub(crate) use copies::ORDERS_MAX;
 pub(crate) use doubts::{Doubt, Round};
+pub(crate) use retaining::Reading;
 
 use self::closed::ClosedRanges;
 use self::doubts::Pings;
+use self::relief::Relief;
 use crate::monitor::namespace::query::{Absences, LostShards, Outage, ShardSet};
 use crate::monitor::namespace::records;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::timing::{DOWN_TIMEOUT, SUSPECT_TIMEOUT};
 use crate::types::{
     Epoch, PlacementMap, ServerChanges, ServerDuty, ServerEntry, ServerId, ServerState, ShardIndex,
-    StorageClass, StripeId, StripeRecord, Timestamp, VolumeEntry, VolumeId,
+    StorageClass, StripeId, StripeRecord, Timestamp, VolumeEntry, VolumeId, scale,
 };
 use crate::wire::metadata::Absence;
 use crate::wire::scan::ScanProgress;
@@ -54,9 +62,8 @@ pub(crate) struct Servers {
     volumes: Vec<VolumeEntry>,
     servers: BTreeMap<ServerId, Server>,
     revisions: Revisions,
-    /// The bytes of user data in each volume's history that can be dropped to make space for new
-    /// data.
-    yielding: BTreeMap<VolumeId, u64>,
+    downtimes: reboots::Downtimes,
+    relief: Relief,
 }
 
 /// Counters that tell clients and the rebuild planner when their view is out of date.
@@ -94,6 +101,8 @@ pub(crate) struct Host {
     pub(crate) deletes: bool,
     /// True if the server is down unexpectedly.
     pub(crate) is_missed: bool,
+    /// The time from which a missed server no longer counts as rebooting.
+    pub(crate) lost_from: Option<Duration>,
     /// True if a new leader has yet to hear from the server. `usage` then dates from the server's
     /// registration, which may be months ago.
     pub(crate) is_assumed_up: bool,
@@ -153,6 +162,8 @@ struct Server {
     usage: Usage,
     /// True if its shards are rebuilt elsewhere. The server must register before it counts again.
     given_up: bool,
+    /// True if its drain was ordered during its present absence.
+    was_drained_while_absent: bool,
     /// Its free space for new data when that last caused a new version of the placement map.
     told_room: u64,
     heartbeat: Duration,
@@ -186,7 +197,13 @@ impl Servers {
     /// client could mistake a new map for the one that it got from the previous leader.
     pub(crate) fn new(volumes: Vec<VolumeEntry>, term: u64) -> Self {
         let revisions = Revisions { version: term << TERM_SHIFT, losses: 0 };
-        Self { volumes, servers: BTreeMap::new(), revisions, yielding: BTreeMap::new() }
+        Self {
+            volumes,
+            servers: BTreeMap::new(),
+            downtimes: BTreeMap::new(),
+            revisions,
+            relief: Relief::default(),
+        }
     }
 
     /// Replaces the volumes, which must be sorted by ID.
@@ -240,6 +257,7 @@ impl Servers {
             usage: record.info.usage,
             told_room: record.info.usage.room_bytes(),
             given_up: record.given_up,
+            was_drained_while_absent: false,
             heartbeat: now,
             inventory: Inventory::start(cause),
             advanced: None,
@@ -262,14 +280,18 @@ impl Servers {
     /// Forgets a server that was removed from the cluster.
     pub(crate) fn removed(&mut self, id: ServerId) {
         self.servers.remove(&id);
+        self.relief.gauges.remove(&id);
         self.revisions.bump(Outdated::Both);
     }
 
     /// Changes a server's duty, weight or class.
     pub(crate) fn set(&mut self, id: ServerId, changes: ServerChanges) {
-        if let Some(ServerEntry { duty, weight, class, .. }) =
-            self.servers.get_mut(&id).map(|server| &mut server.entry)
-        {
+        if let Some(server) = self.servers.get_mut(&id) {
+            let ServerEntry { duty, weight, class, state, .. } = &mut server.entry;
+            if let Some(new) = changes.duty {
+                server.was_drained_while_absent =
+                    new == ServerDuty::Drain && *state != ServerState::Up;
+            }
             (*duty, *weight) = (changes.duty.unwrap_or(*duty), changes.weight.unwrap_or(*weight));
             *class = changes.class.unwrap_or(*class);
             self.revisions.bump(Outdated::Both);
@@ -364,6 +386,7 @@ impl Servers {
             takes_data: server.takes_data(),
             deletes: server.may_be_deleting(),
             is_missed: server.entry.state == ServerState::Down && !server.is_excused(),
+            lost_from: server.lost_from(),
             is_assumed_up: server.is_assumed_up(),
             usage: server.usage,
         };
@@ -469,7 +492,7 @@ impl Servers {
         };
         let server = self.servers.get_mut(&id).filter(is_known)?;
         server.heartbeat = now;
-        server.absence = None;
+        (server.absence, server.was_drained_while_absent) = (None, false);
         (server.usage, server.entry.free_bytes) = (usage, usage.room_bytes());
         if is_news(server.told_room, usage.room_bytes()) {
             server.told_room = usage.room_bytes();
@@ -574,6 +597,7 @@ impl Servers {
             #[cfg(debug_assertions)]
             server.check_invariants();
         }
+        self.track_downtimes(now);
     }
 
     /// Returns the map that tells clients where new data may go.
@@ -725,14 +749,8 @@ impl Servers {
     /// write and has free space. Rewritten stripes can rely on that many domains.
     pub(crate) fn domains_with_room(&self) -> BTreeMap<StorageClass, usize> {
         self.domains(|_, server| {
-            server.trouble.is_none() && server.usage.room_bytes() >= ROOM_BYTES
+            server.trouble.is_none() && server.usage.room_bytes() >= scale::bytes(ROOM_BYTES)
         })
-    }
-
-    /// Like [`Self::domains_with_room`], but including the servers that are nearly or completely
-    /// full.
-    pub(crate) fn writable_domains(&self) -> BTreeMap<StorageClass, usize> {
-        self.domains(|_, server| server.trouble.is_none())
     }
 
     /// Whether programs read or write at any server that is up.
@@ -783,7 +801,7 @@ impl Servers {
 /// the changes that they are told of.
 fn is_news(told: u64, room: u64) -> bool {
     let change = told.abs_diff(room);
-    change >= NEWS_BYTES_MIN && change > told.max(room) / NEWS_PART
+    change >= scale::bytes(NEWS_BYTES_MIN) && change > told.max(room) / NEWS_PART
 }
 
 impl Server {
@@ -810,6 +828,11 @@ impl Server {
 
     fn is_up_and_heard(&self) -> bool {
         self.entry.state == ServerState::Up && self.contact != Contact::Unheard
+    }
+
+    /// Returns true if the server has told this leader that its disk accepts writes.
+    fn is_writable(&self) -> bool {
+        self.is_up_and_heard() && self.trouble.is_none()
     }
 
     /// Returns true if the server has confirmed that it obeys deletion orders.

@@ -9,16 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Server, Servers};
 use crate::monitor::namespace::query::Fullness;
 use crate::monitor::service::leader::state::giving_way::Shortage;
-use crate::types::limits::STRIPE_BYTES_MAX;
+use crate::types::space::{low_threshold, raw_room, severe_threshold, user_room};
 use crate::types::{RoomKind, ServerId, ServerState, StorageClass, VolumeEntry, VolumeId, Width};
 use crate::wire::servers::Usage;
 
-/// Space is low when less than the capacity divided by this is free.
-const LOW_PART: u64 = 8;
-/// A shortage is severe when less than the capacity divided by this, or than `SEVERE_BYTES`, is
-/// free.
-const SEVERE_PART: u64 = 32;
-const SEVERE_BYTES: u64 = 16 * STRIPE_BYTES_MAX as u64;
 /// Files are defragmented only while more than the capacity divided by this is free.
 const CRAMPED_PART: u64 = 4;
 
@@ -32,26 +26,7 @@ impl Servers {
     /// domains, so free space in one is useless without free space in others. A server that is down
     /// or cannot write contributes nothing, unless writes wait for it.
     pub(crate) fn raw_room(&self, kind: RoomKind) -> u64 {
-        self.raw_room_without(kind, &[])
-    }
-
-    /// Returns the volumes that would have no free space without these servers and those that are
-    /// absent already. A volume that is full even with all its servers is not among them.
-    pub(crate) fn volumes_full(&self, without: &[ServerId]) -> impl Iterator<Item = VolumeId> {
-        let is_full = |volume: &&VolumeEntry| {
-            let kind = volume.room_kind();
-            if self.raw_room(kind) > 0 {
-                return self.raw_room_without(kind, without) == 0;
-            }
-            let all = self.rooms(|server| kind.class.takes(server.entry.class), Usage::room_bytes);
-            // Lent servers are expected to be absent at times.
-            kind.class != StorageClass::LENT && raw_room(all, usize::from(kind.copies)) > 0
-        };
-        self.volumes.iter().filter(is_full).map(|volume| volume.id)
-    }
-
-    fn raw_room_without(&self, kind: RoomKind, without: &[ServerId]) -> u64 {
-        raw_room(self.rooms_for(kind, without), usize::from(kind.copies))
+        raw_room(self.rooms_for(kind, &[]), usize::from(kind.copies))
     }
 
     /// Returns the used and free space on a volume's servers, in bytes of user data.
@@ -59,8 +34,13 @@ impl Servers {
         let taken = self.servers.values().filter(|server| volume.class.takes(server.entry.class));
         let used: u64 = taken.map(|server| server.usage.used_bytes).sum();
         let used_bytes = user_bytes(used, volume.width);
-        let free_bytes = user_room(self.rooms_for(volume.room_kind(), &[]), volume);
-        let yielding = self.yielding(volume.class).min(used_bytes);
+        // Writers wait for a reboot, so programs that check `df` first must not give up either.
+        let free_bytes = user_room(self.rooms_for(volume.room_kind(), &[]), volume)
+            .max(user_room(self.rooms_after_reboots(volume.class), volume));
+        let yielding = match self.frees_nothing(volume.class) {
+            true => 0,
+            false => self.yielding(volume.class).min(used_bytes),
+        };
         let fast = self
             .servers
             .values()
@@ -70,26 +50,6 @@ impl Servers {
             used_bytes: used_bytes + fast_bytes - yielding,
             free_bytes: free_bytes + yielding,
         }
-    }
-
-    /// Returns the bytes of user data that histories could free for this class.
-    fn yielding(&self, class: StorageClass) -> u64 {
-        let volumes = self.volumes.iter().filter(|volume| volume.class.overlaps(class));
-        volumes.filter_map(|volume| self.yielding.get(&volume.id)).sum()
-    }
-
-    /// Records how many bytes each volume's history could free.
-    pub(crate) fn histories_hold(&mut self, bytes: BTreeMap<VolumeId, u64>) {
-        self.yielding = bytes;
-    }
-
-    /// Returns true if history is being dropped to free space for this volume.
-    pub(crate) fn has_history_to_give(&self, volume: VolumeId) -> bool {
-        let Some(entry) = self.volumes.iter().find(|entry| entry.id == volume) else {
-            return false;
-        };
-        let is_severe = |shortage: &Shortage| matches!(shortage, Shortage::Severe(class) if class.overlaps(entry.class));
-        self.yielding(entry.class) > 0 && self.shortages(&BTreeMap::new()).keys().any(is_severe)
     }
 
     /// Returns true if space is low for any kind of new data.
@@ -116,27 +76,42 @@ impl Servers {
         let mut shortages = BTreeMap::new();
         for RoomKind { class, copies } in self.room_kinds() {
             // Usage that a server reported to an earlier leader may be long out of date.
-            let counts =
-                |server: &Server| class.takes(server.entry.class) && server.is_up_and_heard();
+            let counts = |server: &Server| class.takes(server.entry.class) && server.is_writable();
             let of = |bytes| raw_room(self.rooms(counts, bytes), usize::from(copies));
             let (capacity, room) = (of(|usage| usage.capacity_bytes), of(Usage::room_bytes));
             let counted = self.servers.values().filter(|server| counts(server));
             let coming: u64 = counted.filter_map(|server| garbage.get(&server.entry.id)).sum();
             for (shortage, enough) in [
-                (Shortage::Low(class), capacity / LOW_PART),
-                (Shortage::Severe(class), SEVERE_BYTES.max(capacity / SEVERE_PART)),
+                (Shortage::Low(class), low_threshold(capacity)),
+                (Shortage::Severe(class), severe_threshold(capacity)),
             ] {
                 if capacity > 0 && room < enough {
                     let missing: &mut u64 = shortages.entry(shortage).or_default();
-                    *missing = (enough - room).saturating_sub(coming).max(*missing);
+                    let overdraft = self.overdraft(RoomKind { class, copies });
+                    *missing = (enough - room + overdraft).saturating_sub(coming).max(*missing);
                 }
             }
         }
         shortages
     }
 
+    /// Estimates the raw bytes that must be deleted before any new data of this kind fits, because
+    /// rebuilt shards or other programs have used the servers' reserves.
+    pub(super) fn overdraft(&self, kind: RoomKind) -> u64 {
+        let counts = |server: &Server| kind.class.takes(server.entry.class) && server.is_writable();
+        let rooms = self.rooms(counts, Usage::room_bytes);
+        let excess =
+            self.rooms(counts, |usage| usage.used_bytes.saturating_sub(usage.open_bytes()));
+        let of_domain = |(room, excess)| if room > 0 { 0 } else { excess };
+        let mut domains = Vec::from_iter(rooms.into_iter().zip(excess).map(of_domain));
+        domains.sort_unstable();
+        // Deletions are spread over all domains, although a write needs only the emptiest ones.
+        let needed = domains.iter().take(kind.copies.into()).next_back();
+        needed.map_or(0, |excess| excess * domains.len() as u64)
+    }
+
     /// Returns the free space in each domain that data of this kind may go to.
-    fn rooms_for(&self, kind: RoomKind, without: &[ServerId]) -> Vec<u64> {
+    pub(super) fn rooms_for(&self, kind: RoomKind, without: &[ServerId]) -> Vec<u64> {
         let is_taken = |server: &Server| kind.class.takes(server.entry.class);
         let is_present = |server: &Server| {
             // Writers wait for a scan to end, so they must not be told that there is no space.
@@ -158,43 +133,26 @@ impl Servers {
     }
 
     /// Sums `bytes` for each domain, over the servers that satisfy `counts`.
-    fn rooms(&self, counts: impl Fn(&Server) -> bool, bytes: fn(Usage) -> u64) -> Vec<u64> {
+    pub(super) fn rooms(
+        &self,
+        counts: impl Fn(&Server) -> bool,
+        bytes: fn(Usage) -> u64,
+    ) -> Vec<u64> {
+        self.sum_by_domain(counts, |server| bytes(server.usage))
+    }
+
+    /// Like [`Self::rooms`], for an amount that depends on more than a server's usage.
+    pub(super) fn sum_by_domain(
+        &self,
+        counts: impl Fn(&Server) -> bool,
+        bytes: impl Fn(&Server) -> u64,
+    ) -> Vec<u64> {
         let mut rooms: BTreeMap<&str, u64> = BTreeMap::new();
         let is_for_data = |server: &&Server| server.entry.is_for_data() && counts(server);
         for server in self.servers.values().filter(is_for_data) {
-            *rooms.entry(&server.entry.domain).or_default() += bytes(server.usage);
+            *rooms.entry(&server.entry.domain).or_default() += bytes(server);
         }
         rooms.into_values().collect()
-    }
-}
-
-/// Returns how many raw bytes fit into domains with this much free space, if each byte is stored in
-/// `copies` of them. The largest domains can be filled only as far as the rest can hold the other
-/// copies.
-fn raw_room(mut rooms: Vec<u64>, copies: usize) -> u64 {
-    rooms.sort_unstable();
-    let copies = copies.min(rooms.len());
-    let without = |largest: usize| {
-        let rest: u64 = rooms[..rooms.len() - largest].iter().sum();
-        rest.saturating_mul(copies as u64) / (copies - largest) as u64
-    };
-    (0..copies).map(without).min().unwrap_or(0)
-}
-
-/// Returns how much of a volume's user data fits into domains with this much free space. Stripes
-/// are as wide as the domains allow, and get narrower as domains fill up.
-fn user_room(mut rooms: Vec<u64>, volume: &VolumeEntry) -> u64 {
-    let mut sum = 0;
-    loop {
-        rooms.retain(|room| *room > 0);
-        let Some(width) = volume.stripe_width(rooms.len(), u32::MAX) else { return sum };
-        let shards = width.total() as u64;
-        let stripes = raw_room(rooms.clone(), width.total()) / shards;
-        if stripes == 0 {
-            return sum;
-        }
-        sum += stripes * u64::from(width.data);
-        rooms.iter_mut().for_each(|room| *room = room.saturating_sub(stripes));
     }
 }
 
@@ -202,35 +160,4 @@ fn user_room(mut rooms: Vec<u64>, volume: &VolumeEntry) -> u64 {
 fn user_bytes(raw: u64, width: Width) -> u64 {
     let share = u128::from(raw) * u128::from(width.data) / (width.total() as u128).max(1);
     u64::try_from(share).unwrap_or(u64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::types::{VolumeId, VolumePolicy};
-
-    #[test]
-    fn room_that_only_one_domain_has_is_none() {
-        assert_eq!(raw_room(vec![10, 10, 10], 2), 30);
-        assert_eq!(raw_room(vec![0, 50, 10], 2), 20, "each byte of the 10 has its copy in the 50");
-        assert_eq!(raw_room(vec![0, 0, 50], 2), 0);
-        assert_eq!(raw_room(vec![20, 20, 90, 90], 3), 120);
-        assert_eq!(raw_room(vec![50], 2), 50, "as many copies as there are domains");
-        assert_eq!(raw_room(vec![], 2), 0);
-    }
-
-    #[test]
-    fn usable_capacity_depends_on_the_domains_with_free_space() {
-        let fits = |data, parity, rooms: &[u64]| {
-            let policy = VolumePolicy::of_width(Width { data, parity });
-            user_room(rooms.to_vec(), &VolumeEntry::new(VolumeId::ROOT, &policy))
-        };
-        assert_eq!(fits(2, 1, &[60, 60, 60]), 120);
-        assert_eq!(fits(2, 1, &[60, 60]), 60, "two copies, for want of a third domain");
-        assert_eq!(fits(2, 1, &[60, 60, 10]), 20 + 50, "2+1 until the small one is full");
-        assert_eq!(fits(2, 1, &[60, 0, 0]), 0);
-        assert_eq!(fits(2, 1, &[60, 60, 60, 60]), 160);
-        assert_eq!(fits(4, 2, &[60, 60, 60]), 60);
-        assert_eq!(fits(3, 0, &[60, 30, 0]), 90);
-    }
 }

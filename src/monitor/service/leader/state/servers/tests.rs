@@ -3,7 +3,7 @@
 use super::*;
 use crate::env::fixtures::{at, shard};
 use crate::env::steady::Aging;
-use crate::monitor::service::leader::state::giving_way::Shortage;
+use crate::monitor::service::leader::state::giving_way::{Allowance, Shortage};
 use crate::types::{
     Codec, MonitorId, OpSeq, Program, RoomKind, ShardHash, ShardIndex, ShardPlace, StripeId,
     TicketKey, VolumePolicy, Width,
@@ -12,18 +12,18 @@ use crate::wire::peers::Echo;
 use crate::wire::scan::ScanStage;
 use crate::wire::servers::{Register, Witnessed};
 
-const ONE: ServerId = ServerId(1);
-const EPOCH: Epoch = Epoch(1);
+pub(super) const ONE: ServerId = ServerId(1);
+pub(super) const EPOCH: Epoch = Epoch(1);
 /// The kind of space for 2+1 stripes on servers of any class.
-const ANY: RoomKind = RoomKind { class: StorageClass::NONE, copies: 2 };
+pub(super) const ANY: RoomKind = RoomKind { class: StorageClass::NONE, copies: 2 };
 const END: ShardId = ShardId { stripe: StripeId(u64::MAX), index: ShardIndex(0) };
 
-fn volumes() -> Vec<VolumeEntry> {
+pub(super) fn volumes() -> Vec<VolumeEntry> {
     let policy = VolumePolicy::of_width(Width { data: 2, parity: 1 });
     vec![VolumeEntry::new(VolumeId::ROOT, &policy)]
 }
 
-fn record(epoch: Epoch) -> records::Server {
+pub(super) fn record(epoch: Epoch) -> records::Server {
     let info = Register {
         address: "a:1".into(),
         domain: "a".into(),
@@ -38,7 +38,7 @@ fn record(epoch: Epoch) -> records::Server {
     records::Server { epoch, ..records::Server::new("a", &info, TicketKey([1; 32]), OpSeq(1)) }
 }
 
-fn on(duty: ServerDuty) -> ServerChanges {
+pub(super) fn on(duty: ServerDuty) -> ServerChanges {
     ServerChanges { duty: Some(duty), ..ServerChanges::default() }
 }
 
@@ -68,6 +68,26 @@ fn a_long_silent_server_is_given_up_and_must_register_again() {
     assert_eq!(servers.heartbeat(ONE, EPOCH, Usage::default(), &[], at(902)), None);
     servers.known(ONE, &record(Epoch(2)), at(903));
     assert_eq!(servers.absences(), Absences::default());
+}
+
+#[test]
+fn a_silent_server_counts_as_rebooting_unless_it_is_known_to_be_gone() {
+    let lost_from = |while_down: fn(&mut Servers)| {
+        let mut servers = one_server();
+        servers.set(ONE, on(ServerDuty::Drain));
+        servers.tick(at(16));
+        while_down(&mut servers);
+        servers.hosts()[0].lost_from
+    };
+    assert_eq!(lost_from(|_| ()), Some(at(900)));
+    assert_eq!(lost_from(|it| it.set(ONE, on(ServerDuty::Drain))), Some(at(0)));
+    assert_eq!(lost_from(|it| it.given_up(ONE, EPOCH)), Some(at(0)));
+    assert_eq!(lost_from(|it| it.told_absent(ONE, Absence::disk_failure("EIO"))), Some(at(0)));
+    let reports_dead_disk = |servers: &mut Servers| {
+        let rounds = servers.begin_rounds(at(16));
+        servers.echoed(&rounds[0], &Echo::BadDisk);
+    };
+    assert_eq!(lost_from(reports_dead_disk), Some(at(0)));
 }
 
 #[test]
@@ -218,7 +238,71 @@ fn a_volume_is_short_when_its_servers_are_however_much_others_have() {
     let after_deleting = servers.shortages(&BTreeMap::from([(ONE, 20 << 30)]));
     assert_eq!(Vec::from_iter(after_deleting.into_values()), [0, 0]);
     servers.histories_hold(BTreeMap::from([(VolumeId::ROOT, 10 << 30)]));
-    assert!(servers.has_history_to_give(VolumeId::ROOT));
+    assert!(!servers.writer_waits(VolumeId::ROOT, at(1)), "one server cannot take writes anyway");
+}
+
+/// Returns a new leader's view of servers in separate domains, with 10 GiB of history.
+fn servers_with_history(count: u64) -> Servers {
+    let mut servers = Servers::new(volumes(), 1);
+    for number in 1..=count {
+        let mut record = record(EPOCH);
+        record.info.domain = number.to_string();
+        servers.known(ServerId(number), &record, at(0));
+    }
+    servers.histories_hold(BTreeMap::from([(VolumeId::ROOT, 10 << 30)]));
+    servers
+}
+
+/// A server reports that it has no space for new data, although it has deleted that many GiB.
+fn report_full(servers: &mut Servers, id: ServerId, deleted_gib: u64) {
+    let usage =
+        Usage { used_bytes: (99 - deleted_gib) << 30, capacity_bytes: (100 - deleted_gib) << 30 };
+    servers.heartbeat(id, EPOCH, usage, &[], at(1));
+    servers.says_deletes(id, true);
+    servers.deleted(
+        id,
+        Reading { usage, deleted_bytes: deleted_gib << 30, has_orders: false },
+        at(1),
+    );
+}
+
+#[test]
+fn a_new_leader_allows_no_drop_and_lets_writers_wait_until_it_has_heard_all_servers() {
+    let mut servers = servers_with_history(3);
+    let allowances = [1, 2, 3].map(|number| {
+        report_full(&mut servers, ServerId(number), 0);
+        assert!(servers.writer_waits(VolumeId::ROOT, at(1)));
+        servers.circumstances(ANY.class, &BTreeMap::new(), at(1)).allowance
+    });
+    assert_eq!(allowances, [Allowance::Nothing, Allowance::Nothing, Allowance::Round]);
+    let writer = servers.circumstances(ANY.class, &BTreeMap::new(), at(1)).writer.unwrap();
+    assert_eq!(writer.bytes >> 30, 12, "each server has 4 GiB in its reserve, which must go first");
+}
+
+#[test]
+fn a_question_from_before_the_leader_misses_a_server_is_no_reason_to_drop_history() {
+    let mut servers = servers_with_history(3);
+    (1..=3).for_each(|number| report_full(&mut servers, ServerId(number), 0));
+    for id in [ONE, ServerId(2)] {
+        servers.heartbeat(id, EPOCH, Usage { used_bytes: 0, capacity_bytes: 1 << 40 }, &[], at(1));
+    }
+    servers.writer_waits(VolumeId::ROOT, at(1));
+    servers.disconnected(ONE, EPOCH);
+    assert_eq!(servers.circumstances(ANY.class, &BTreeMap::new(), at(2)).writer, None);
+}
+
+#[test]
+fn one_server_that_retains_deleted_shards_pauses_drops_on_two_machines_but_not_on_three() {
+    for (count, is_paused) in [(2, true), (3, false)] {
+        let mut servers = servers_with_history(count);
+        (1..=count).for_each(|number| report_full(&mut servers, ServerId(number), 0));
+        servers.history_dropped(at(1));
+        report_full(&mut servers, ONE, 1);
+        assert_eq!(servers.frees_nothing(ANY.class), is_paused);
+        assert_eq!(servers.fullness(&volumes()[0]).free_bytes == 0, is_paused);
+        let waits = [60, 61, 3601].map(|second| servers.writer_waits(VolumeId::ROOT, at(second)));
+        assert_eq!(waits, [true, !is_paused, true]);
+    }
 }
 
 #[test]
@@ -606,4 +690,22 @@ fn a_volume_that_an_absent_server_has_left_without_space_counts_as_full() {
     assert_eq!(servers.volumes_full(&[]).count(), 0);
     servers.told_absent(ServerId(3), Absence::Lost);
     assert_eq!(Vec::from_iter(servers.volumes_full(&[ONE])), [VolumeId::ROOT]);
+}
+
+#[test]
+fn only_a_server_with_space_for_a_stripe_is_missed_by_writers() {
+    for (third_bytes, has_space) in [(1 << 30, true), (1 << 20, false)] {
+        let mut servers = Servers::new(volumes(), 1);
+        for (id, bytes) in [(1, 1 << 30), (2, 0), (3, third_bytes)] {
+            let mut record = record(EPOCH);
+            (record.info.domain, record.info.usage.capacity_bytes) = (id.to_string(), bytes);
+            servers.known(ServerId(id), &record, at(0));
+        }
+        assert_eq!(servers.volumes_full(&[ONE]).count(), usize::from(has_space));
+        servers.set(
+            ONE,
+            ServerChanges { duty: Some(ServerDuty::Maintenance), ..ServerChanges::default() },
+        );
+        assert_eq!(servers.volumes_full(&[ONE]).count(), usize::from(has_space));
+    }
 }
