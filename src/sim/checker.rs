@@ -33,6 +33,9 @@ pub(super) enum Checker {
     /// Data has moved up to a fast server, moving does not end, or a fast server stays too full or
     /// has a metadata backup.
     Tiers,
+    /// A passing shortage has dropped history or failed a write, a mirror could not run, or the way
+    /// out of a shortage or a loss does not work.
+    Space,
     /// A monitor applied a Raft entry that was not durable on a majority of the voters.
     Durability,
     /// The monitors' states differ, or contradict themselves.

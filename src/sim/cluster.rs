@@ -100,7 +100,6 @@ pub(super) struct HostState {
     pub(super) has_started_with_errors: bool,
     pub(super) has_rotted: bool,
     pub(super) has_been_full: bool,
-    has_been_down: bool,
     lacks_janitor: bool,
     /// An administrator removes the machine's server or monitor, so its process may exit.
     pub(super) is_leaving: bool,
@@ -342,19 +341,6 @@ impl Cluster {
         found.expect("it is in memory").0.into_iter().map(|(stripe, _)| stripe).collect()
     }
 
-    /// Returns true if a main server has been full, and too few failure domains for the parity have
-    /// another that has stayed up.
-    pub(super) fn may_have_lacked_space(&self) -> bool {
-        let main = self.shape.main_servers();
-        let is_usable = |name: &String| {
-            let state = self.host(name).state.lock();
-            main.contains(name) && !state.has_been_full && !state.has_been_down
-        };
-        let usable = self.shape.domains().iter().filter(|all| all.iter().any(is_usable)).count();
-        main.iter().any(|name| self.host(name).state.lock().has_been_full)
-            && usable <= self.shape.parity.into()
-    }
-
     /// Returns true until the monitors close the session.
     pub(super) fn has_session(&self, session: SessionId) -> bool {
         self.newest(|state| query::session(state, session).expect("it is in memory").is_some())
@@ -414,7 +400,6 @@ impl Host {
     pub(super) fn begin_outage(&self) {
         let mut state = self.state.lock();
         state.outages += 1;
-        state.has_been_down = true;
         state.kill(&self.machine);
     }
 

@@ -152,14 +152,6 @@ impl<'a> History<'a> {
             }
             Err(Errno::Io) if since.elapsed() >= UNREADABLE_AFTER || thread.may_fail.get() => None,
             Err(Errno::ReadOnly) if host.state.lock().may_be_read_only => None,
-            // docs/reference/storage.md, "Full disks": new data is refused, but accepted data
-            // waits.
-            Err(Errno::NoSpace)
-                if self.cluster.may_have_lacked_space()
-                    && !(follows_loss && self.cluster.has_session(mount.first_session)) =>
-            {
-                None
-            }
             Err(errno) if !expected.contains(&errno) => {
                 self.fail(Checker::Errors, ended, format_args!("{name} has failed: {errno}"))
             }

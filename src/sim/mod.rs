@@ -8,6 +8,7 @@
 //! compares the histories with the [`models`], and [`checks`] the cluster at rest. The same plan
 //! always gives the same run. [`search`] runs many plans and shrinks those that fail, and the
 //! [`scenarios`] script single stories. A [`lasting`] fault is also checked before it is healed.
+//! Plans with small disks run out of [`space`].
 //!
 //! The machines are in [`crate::env::sim`]. Only fjall ([`store`]), the agent and the [`kernel`]
 //! are replaced. `CONTRIBUTING.md` explains how to run seeds and read a failure, and
@@ -39,6 +40,7 @@ mod run;
 mod scenarios;
 mod search;
 mod setup;
+mod space;
 mod store;
 mod tiers;
 

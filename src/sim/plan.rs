@@ -5,7 +5,8 @@
 //! overlapping faults, mounts that stay away, single faults that must not delay any call for long,
 //! clients that become read-only, a reader that falls silent, or an upgrade. Every third seed has
 //! fast servers, unless it begins at an older level. A quarter of the seeds have one
-//! [lasting](super::lasting) fault instead of all others.
+//! [lasting](super::lasting) fault instead of all others, and a tenth run out of
+//! [space](super::space).
 
 use std::fmt;
 
@@ -17,6 +18,7 @@ use super::faults::{Fault, FlushFault, Kind, LEADER, MARKED};
 use super::lasting::Lasting;
 use super::mount_setup::MountSetup;
 use super::programs::Spec;
+use super::space::SmallDisks;
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::env::sim::marks::{
@@ -51,6 +53,7 @@ pub(super) struct Plan {
     pub(super) programs: Vec<Spec>,
     pub(super) faults: Vec<Timed>,
     pub(super) lasting: Option<Lasting>,
+    pub(super) small_disks: Option<SmallDisks>,
     /// The machine that follows the change feed, while an administrator runs `who` and `top`.
     pub(super) observer: Option<String>,
     /// Whether the mounts' machines also compete for an exclusive claim.
@@ -78,6 +81,9 @@ struct Weather<'a> {
 impl Plan {
     pub(super) fn of(seed: u64) -> Self {
         let random = &SeededRandom::new(seed);
+        if SeededRandom::new(!seed).below(10) == 0 {
+            return Self::with_small_disks(seed, random);
+        }
         let (data, parity) = pick(random, &[(1, 1), (1, 2), (2, 1), (2, 1), (2, 2), (3, 2)]);
         let (monitors, spares) = (pick(random, &[1, 3, 3, 3, 5]), pick(random, &[0, 1, 2]));
         let (servers, mounts) = (u16::from(data + parity) + spares, pick(random, &[2, 3, 4]));
@@ -171,9 +177,38 @@ impl Plan {
             programs,
             faults,
             lasting: None,
+            small_disks: None,
             observer,
             has_claim: may_stall && held_level.is_none() && random.below(3) == 0,
             full_at_the_end,
+        }
+    }
+
+    /// The cluster is small, because the run has to fill each of its disks.
+    fn with_small_disks(seed: u64, random: &SeededRandom) -> Self {
+        let (data, parity) = pick(random, &[(1, 1), (1, 2), (2, 1), (2, 1), (2, 1), (2, 2)]);
+        let shape = Shape {
+            monitors: pick(random, &[1, 1, 3]),
+            servers: u16::from(data + parity) + pick(random, &[0, 1]),
+            extra_servers: [pick(random, &[0, 0, 0, 1]), 0, 0],
+            data,
+            parity,
+            is_encrypted: random.below(4) == 0,
+            ..Shape::SMALL
+        };
+        Self {
+            seed,
+            shape,
+            has_small_sizes: random.below(2) == 0,
+            bound_ms: None,
+            mounts: Vec::new(),
+            programs: Vec::new(),
+            faults: Vec::new(),
+            lasting: None,
+            small_disks: Some(SmallDisks::new(random, shape)),
+            observer: None,
+            has_claim: false,
+            full_at_the_end: Vec::new(),
         }
     }
 
@@ -191,6 +226,7 @@ impl Plan {
             programs: (0..=random.below(2)).map(|_| slow(Spec::new(random))).collect(),
             faults: Vec::new(),
             lasting: Some(Lasting::new(random, shape)),
+            small_disks: None,
             observer: None,
             has_claim: false,
             full_at_the_end: Vec::new(),
@@ -636,6 +672,9 @@ impl fmt::Display for Plan {
         }
         if let Some(Lasting { fault, moment }) = &self.lasting {
             writeln!(f, "  for two minutes: {fault} ({moment:?})")?;
+        }
+        if let Some(small_disks) = &self.small_disks {
+            writeln!(f, "  {small_disks:?}")?;
         }
         for Timed { at_ms, mark, lasts_ms, fault } in &self.faults {
             let [at, lasts] = [at_ms, lasts_ms].map(|ms| *ms as f64 / 1e3);

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures::future::{OptionFuture, join, join_all, join3};
+use futures::future::{OptionFuture, join, join_all, join4};
 use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
@@ -13,10 +13,10 @@ use super::cluster::{Cluster, Shape};
 use super::history::History;
 use super::plan::{FAULTS_MS, Plan, Timed};
 use super::programs::{Program, Spec};
-use super::{administrator, observer, setup, tiers};
+use super::{administrator, observer, setup, space, tiers};
 use crate::env::sim::run::{enter, simulate_as};
 use crate::env::sim::{marks, world};
-use crate::types::Ino;
+use crate::types::{Ino, scale};
 
 /// How long calls may still take once all faults are healed.
 const LIVENESS: Duration = Duration::from_secs(60);
@@ -29,6 +29,9 @@ const JANITOR_TIME: Duration = Duration::from_secs(8);
 
 /// Runs the plan in the working directory, and exits the process with the outcome.
 pub(super) fn run(plan: Plan) -> ! {
+    if plan.small_disks.is_some() {
+        scale::shrink();
+    }
     enter(plan.seed, plan.has_small_sizes, async move || {
         let cluster = &start(plan.shape).await;
         cluster.watch_durability();
@@ -40,7 +43,9 @@ pub(super) fn run(plan: Plan) -> ! {
         let faults = async {
             let lasting =
                 OptionFuture::from(plan.lasting.as_ref().map(|it| Box::pin(it.run(cluster))));
-            let faults = join3(faults, lasting, sleep(least));
+            let shortages =
+                OptionFuture::from(plan.small_disks.as_ref().map(|it| Box::pin(it.run(cluster))));
+            let faults = join4(faults, lasting, shortages, sleep(least));
             match &claim {
                 Some(claim) => claim.contest_during(faults).await,
                 None => faults.await,
@@ -49,6 +54,7 @@ pub(super) fn run(plan: Plan) -> ! {
         let script = async {
             tokio::select! { _ = faults => {}
                 () = observer::run(cluster, home, plan.observer.as_deref()) => {}
+                never = space::drops::watch(cluster) => never,
             }
         };
         let (programs, ()) = work(cluster, home, &plan.programs, bound, script).await;

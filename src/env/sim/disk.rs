@@ -12,7 +12,9 @@
 //! simulates that only the process died at that point. [`SimDisk::set_errors`] and
 //! [`SimDisk::fail_call`] make calls fail while the process lives on.
 
-use std::collections::BTreeMap;
+mod space;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -63,6 +65,10 @@ struct State {
     /// The unreadable directories, each with the errno that it returns.
     bad_dirs: BTreeMap<String, i32>,
     capacity: u64,
+    /// The capacity once another program has released its space.
+    unfilled_capacity: u64,
+    /// The bytes of deleted shards, while the disk retains them.
+    retained: Option<u64>,
 }
 
 #[derive(Clone, Default)]
@@ -71,6 +77,8 @@ struct Contents {
     durable: Vec<u8>,
     /// Bytes that are allocated, written or not.
     preallocate: usize,
+    /// The numbers of the pages that were punched out.
+    holes: BTreeSet<usize>,
     /// Changes since the last sync, in order.
     writes: Vec<Write>,
     /// The offsets of bytes that can no longer be read.
@@ -122,6 +130,8 @@ impl SimDisk {
                 is_sync_lost: false,
                 bad_dirs: BTreeMap::new(),
                 capacity,
+                unfilled_capacity: 1 << 40,
+                retained: None,
             })),
         }
     }
@@ -349,13 +359,6 @@ impl SimDisk {
         self.state.lock().is_sync_lost = true;
     }
 
-    /// Simulates another program that takes all free space, or releases it if `is_full` is false.
-    pub fn fill(&self, is_full: bool) {
-        let mut state = self.state.lock();
-        let used = state.used();
-        state.capacity = if is_full { used } else { 1 << 40 };
-    }
-
     /// All files, by path.
     pub fn files(&self) -> Vec<String> {
         let state = self.state.lock();
@@ -427,11 +430,6 @@ impl State {
             _ => Err(io::ErrorKind::NotFound.into()),
         }
     }
-
-    fn used(&self) -> u64 {
-        let named = self.names.values().flatten();
-        named.map(|file| self.files[file].allocated() as u64).sum()
-    }
 }
 
 impl NameChange {
@@ -446,11 +444,6 @@ impl NameChange {
 }
 
 impl Contents {
-    /// Returns the disk space that the file occupies, in bytes.
-    fn allocated(&self) -> usize {
-        self.seen.len().max(self.preallocate)
-    }
-
     fn sync(&mut self) {
         for write in std::mem::take(&mut self.writes) {
             match write {
@@ -469,6 +462,7 @@ impl Contents {
             }
         }
         self.seen = self.durable.clone();
+        self.trim_holes();
         self.is_cached = false;
     }
 
@@ -572,6 +566,7 @@ impl Disk for SimDisk {
             let file = state.file(path)?;
             let contents = state.files.get_mut(&file).expect("named files exist");
             contents.seen.clear();
+            contents.holes.clear();
             contents.preallocate = 0;
             contents.writes.push(Write::Length(0));
         } else {
@@ -619,8 +614,12 @@ impl Disk for SimDisk {
 
     fn remove(&self, path: &str) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.file(path)?;
+        let file = state.file(path)?;
         state.step()?;
+        if path.ends_with(".shard") || path.ends_with(".pack") {
+            let bytes = state.files[&file].allocated();
+            state.note_deleted(bytes);
+        }
         state.change(NameChange {
             dir: parent(path).into(),
             removed: Some(path.into()),
@@ -654,10 +653,7 @@ impl Disk for SimDisk {
     fn space(&self) -> io::Result<DiskSpace> {
         let mut state = self.state.lock();
         state.call(Call::Cached)?;
-        Ok(DiskSpace {
-            total_bytes: state.capacity,
-            free_bytes: state.capacity.saturating_sub(state.used()),
-        })
+        Ok(state.space())
     }
 }
 
@@ -705,7 +701,7 @@ impl Handle {
             state.step()?;
         }
         // Only a change needs space, and counting it visits every file.
-        let free = if is_change { state.capacity.saturating_sub(state.used()) } else { 0 };
+        let free = if is_change { state.space().free_bytes } else { 0 };
         act(state.files.get_mut(&self.file).expect("kept until a crash"), free)
     }
 }
@@ -737,11 +733,13 @@ impl DiskFile for Handle {
         self.with(true, |file, free| {
             file.is_cached |= self.uses_cache(offset, bytes.len());
             let offset = offset as usize;
-            let growth = (offset + bytes.len()).saturating_sub(file.allocated());
+            let growth = (offset + bytes.len()).saturating_sub(file.end());
             if growth as u64 > free {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             put(&mut file.seen, offset, bytes);
+            let pages = offset / PAGE..(offset + bytes.len()).div_ceil(PAGE);
+            file.holes.retain(|page| !pages.contains(page));
             let bytes = bytes.to_vec();
             file.writes.push(Write::Bytes { offset, bytes });
             Ok(())
@@ -751,6 +749,7 @@ impl DiskFile for Handle {
     fn set_length(&self, length: u64) -> io::Result<()> {
         self.with(true, |file, _| {
             resize(&mut file.seen, length as usize);
+            file.trim_holes();
             file.writes.push(Write::Length(length as usize));
             Ok(())
         })
@@ -779,7 +778,7 @@ impl DiskFile for Handle {
     fn preallocate(&self, length: u64) -> io::Result<()> {
         self.with(true, |file, free| {
             let length = length as usize;
-            if length.saturating_sub(file.allocated()) as u64 > free {
+            if length.saturating_sub(file.end()) as u64 > free {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             file.preallocate = length;
@@ -795,6 +794,7 @@ impl DiskFile for Handle {
             file.is_cached = false;
             file.seen.truncate(offset);
             file.seen.extend_from_slice(from_disk);
+            file.trim_holes();
             Ok(())
         })
     }
@@ -815,14 +815,16 @@ impl DiskFile for Handle {
     }
 
     fn punch(&self, offset: u64, length: u64) -> io::Result<()> {
-        self.with(true, |file, _| {
+        let freed = self.with(true, |file, _| {
             let end = (offset + length).min(file.seen.len() as u64) as usize;
             let offset = (offset as usize).min(end);
             let bytes = vec![0; end - offset];
             put(&mut file.seen, offset, &bytes);
             file.writes.push(Write::Bytes { offset, bytes });
-            Ok(())
-        })
+            Ok((offset.div_ceil(PAGE)..end / PAGE).filter(|page| file.holes.insert(*page)).count())
+        })?;
+        self.disk.state.lock().note_deleted(freed * PAGE);
+        Ok(())
     }
 }
 
@@ -832,7 +834,7 @@ mod tests {
 
     #[test]
     fn synced_data_survives_a_crash_and_unsynced_data_may_not() {
-        let mut outcomes = std::collections::BTreeSet::new();
+        let mut outcomes = BTreeSet::new();
         for seed in 0..64 {
             let disk = SimDisk::new(1 << 20);
             let file = disk.create("a", Access::Cached).unwrap();

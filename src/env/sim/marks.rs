@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// Begins each line of a run's output that names a mark which it has reached.
 pub(crate) const REACHED: &str = "REACHED ";
@@ -45,6 +46,11 @@ pub(crate) const LOCK_DELEGATION: &[&str] = &[
 
 /// The marks that only a burst of chmod calls reaches.
 pub(crate) const CHMOD_BURST: &[&str] = &["a burst defers attributes"];
+
+pub(crate) const ASKS_FOR_SPACE: &str = "a client asks whether space is being freed";
+pub(crate) const GIVES_WAY: &str = "history gives way";
+/// The marks that only a shortage of space reaches.
+const SHORTAGE: &[&str] = &[ASKS_FOR_SPACE, GIVES_WAY];
 
 /// All other marks.
 pub(crate) const MARKS: &[&str] = &[
@@ -107,11 +113,13 @@ struct Mark {
     last: Option<String>,
     /// How often each machine has reached the mark.
     counts: BTreeMap<String, u64>,
+    /// When each machine last reached the mark.
+    times: BTreeMap<String, Instant>,
     waiting: Vec<oneshot::Sender<String>>,
 }
 
 pub(crate) fn all() -> impl Iterator<Item = &'static str> {
-    [UNSAVED, LOCK_DELEGATION, CHMOD_BURST, MARKS].into_iter().flatten().copied()
+    [UNSAVED, LOCK_DELEGATION, CHMOD_BURST, SHORTAGE, MARKS].into_iter().flatten().copied()
 }
 
 fn listed(name: &str) -> &'static str {
@@ -124,6 +132,7 @@ impl Marks {
         let mark = marks.entry(listed(name)).or_default();
         mark.last = Some(machine.to_owned());
         *mark.counts.entry(machine.to_owned()).or_default() += count;
+        mark.times.insert(machine.to_owned(), Instant::now());
         // A fault may have stopped waiting.
         mark.waiting.drain(..).for_each(|waiter| drop(waiter.send(machine.to_owned())));
     }
@@ -137,6 +146,10 @@ impl Marks {
 
     pub(crate) fn count(&self, name: &str, machine: &str) -> u64 {
         self.0.lock().get(name).and_then(|mark| mark.counts.get(machine).copied()).unwrap_or(0)
+    }
+
+    pub(crate) fn time(&self, name: &str, machine: &str) -> Option<Instant> {
+        self.0.lock().get(name)?.times.get(machine).copied()
     }
 
     pub(crate) fn last(&self, name: &str) -> Option<String> {

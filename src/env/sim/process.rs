@@ -22,11 +22,13 @@ use tokio::time::Instant;
 
 use super::disk::SimDisk;
 use super::libc::{self, View};
+use super::marks::ASKS_FOR_SPACE;
 use super::world;
 use crate::env::random::Random;
 use crate::env::system::Node;
 use crate::env::worker::{self, Next, Step};
 use crate::wire::metadata::{Request, Response};
+use crate::wire::queries::Query;
 
 const DISK_BYTES: u64 = 1 << 40;
 /// How often a job checks whether its disk still hangs.
@@ -54,10 +56,16 @@ pub(crate) fn reach(mark: &str) {
     }
 }
 
-/// Records a monitor's answer for the coverage table. Does nothing outside the simulator.
+/// Records a monitor's answer for the coverage table and the checks. Does nothing outside the
+/// simulator.
 pub(crate) fn answered(request: &Request, response: &Response) {
     if current().is_some() {
         world::get().reached.lock().add(request, response.clone().in_full());
+    }
+    if let Request::Query { queries, .. } = request
+        && queries.iter().any(|query| matches!(query, Query::Freeing { .. }))
+    {
+        reach(ASKS_FOR_SPACE);
     }
 }
 

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::types::{OpSeq, ServerId};
+use crate::types::{OpSeq, ServerId, scale};
 
 /// The longest time between two releases, while orders are waiting.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(60);
@@ -76,7 +76,8 @@ impl Deletions {
 
     fn is_worthwhile(&self) -> bool {
         self.waiting.values().map(|(orders, _)| orders).sum::<usize>() >= WAITING_ORDERS_MAX
-            || self.waiting.values().map(|(_, bytes)| bytes).sum::<u64>() >= WAITING_BYTES_MAX
+            || self.waiting.values().map(|(_, bytes)| bytes).sum::<u64>()
+                >= scale::bytes(WAITING_BYTES_MAX)
     }
 
     fn take_early_release(&mut self, now: Duration) -> bool {

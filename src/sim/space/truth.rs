@@ -1,0 +1,36 @@
+//! Computes the free space from the simulated disks, without asking any server or monitor.
+
+use crate::env::sim::disk::SimDisk;
+use crate::monitor::namespace::query;
+use crate::sim::cluster::Cluster;
+use crate::types::space::raw_room;
+use crate::wire::servers::Usage;
+
+pub(super) fn disk(cluster: &Cluster, server: &str) -> SimDisk {
+    cluster.host(server).machine.disk(&cluster.dir.of(server))
+}
+
+/// Returns how many raw bytes of new data fit on the main servers, whether they run or not.
+pub(super) fn free_bytes(cluster: &Cluster) -> u64 {
+    let volumes = cluster.newest(query::volume_entries).expect("it is in memory");
+    let parity = volumes.iter().map(|volume| volume.width.parity).max();
+    free_bytes_without(cluster, &[], parity.expect("the root is a volume"))
+}
+
+/// Like [`free_bytes`], without these servers and for this parity.
+pub(super) fn free_bytes_without(cluster: &Cluster, absent: &[String], parity: u8) -> u64 {
+    let main = cluster.shape.main_servers();
+    let of_domain = |servers: &Vec<String>| {
+        let counted = servers.iter().filter(|name| main.contains(name) && !absent.contains(name));
+        counted.map(|name| open_bytes(&disk(cluster, name))).reduce(|sum, bytes| sum + bytes)
+    };
+    let domains = cluster.shape.domains().iter().filter_map(of_domain).collect();
+    raw_room(domains, usize::from(parity) + 1)
+}
+
+/// Deducts the reserves in docs/reference/storage.md, "Full disks and free space".
+fn open_bytes(disk: &SimDisk) -> u64 {
+    let (used_bytes, space) = disk.true_usage();
+    let free_bytes = space.free_bytes.saturating_sub(space.monitors_bytes() * 5 / 4);
+    Usage { used_bytes, capacity_bytes: used_bytes + free_bytes }.room_bytes()
+}
