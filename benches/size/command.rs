@@ -19,6 +19,8 @@ const COPY_TIME: Duration = Duration::from_secs(30);
 pub(crate) const COPY_BYTES: u64 = 1 << 30;
 /// Fewer bytes than this are background traffic, not the beginning of a copy.
 const FIRST_BYTES: u64 = 256 << 10;
+/// A check that is expected to find problems. Its path sets it apart from those that must pass.
+pub(crate) const LIST_LOST: &str = "okapifs check mnt";
 
 /// Runs a command that must succeed, and returns its output.
 pub(crate) fn output(command: &mut Command) -> anyhow::Result<String> {
@@ -124,5 +126,7 @@ fn watch(
 
 /// Returns true if the command's exit status is an answer, such as "unsafe" or "degraded".
 fn is_verdict(line: &str) -> bool {
-    ["okapifs safe-to-stop", "okapifs status --check"].iter().any(|known| line.starts_with(known))
+    ["okapifs safe-to-stop", "okapifs status --check", LIST_LOST]
+        .iter()
+        .any(|known| line.starts_with(known))
 }

@@ -10,7 +10,9 @@ use crate::tools::admin::check::Check;
 /// Check the consistency of metadata and data.
 ///
 /// Verifies that every reference, extent and shard is present and correct. The cluster stays in
-/// use. Exits with status 0 if nothing is wrong, and 1 otherwise.
+/// use. If data is lost, the command lists the files and snapshots that show it.
+///
+/// Exits with status 0 if nothing is wrong, and 1 otherwise.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// Select the cluster by a path inside one of its mounts.
@@ -28,6 +30,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         let mut check = Check::begin(&cluster, deep).await?;
         check.records().await?;
         check.stripes().await?;
+        check.advise().await?;
         Ok(check.conclude())
     })
 }

@@ -8,11 +8,10 @@ use anyhow::anyhow;
 
 use crate::host::config::find;
 use crate::host::text::print;
-use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::report::{Report, unit_state};
 use crate::tools::admin::{self, Admin, summary, tables};
 use crate::types::Health;
-use crate::wire::admin::{Outlook, Status, counted};
+use crate::wire::admin::{Status, counted};
 use crate::wire::agent::{UnitState, UnitStatus};
 
 /// How long the monitors may take to answer `--check`.
@@ -60,8 +59,8 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
     if arguments.json {
         print::line(format_args!("{:#}", report.json()));
     } else {
-        let Report { fleet, outlook, mirrors, units } = report;
-        show(&fleet, outlook.as_ref(), &spare, arguments.long);
+        show(&report, &spare, arguments.long);
+        let Report { mirrors, units, .. } = report;
         if !mirrors.is_empty() {
             print::line("");
             print::table(&admin::mirrors::table(&mirrors));
@@ -122,8 +121,8 @@ fn show_units(units: &[UnitStatus], long: bool) {
     print::table(&rows);
 }
 
-fn show(fleet: &Fleet, outlook: Option<&Outlook>, spare: &str, long: bool) {
-    let status = &fleet.status;
+fn show(Report { fleet, outlook, unequal, .. }: &Report, spare: &str, long: bool) {
+    let (status, outlook) = (&fleet.status, outlook.as_ref());
     let health = match status.health {
         Health::Ok => "ok",
         Health::Warn => "warn",
@@ -152,6 +151,7 @@ fn show(fleet: &Fleet, outlook: Option<&Outlook>, spare: &str, long: bool) {
     if let Some(history) = outlook.and_then(summary::history) {
         print::line(history);
     }
+    unequal.iter().for_each(|advice| print::line(&advice.text));
     summary::work(status, outlook).iter().for_each(print::line);
     print::line("");
     print::table(&chosen(tables::monitors(status), &MONITORS, long));

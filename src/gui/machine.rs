@@ -19,6 +19,7 @@ use crate::tools::activity::top::Top;
 use crate::tools::activity::who::Who;
 use crate::tools::admin::fleet::{Disks, Fleet};
 use crate::tools::admin::losses::LossReport;
+use crate::tools::admin::unequal::Unequal;
 use crate::tools::admin::volumes::Volume;
 use crate::tools::admin::{Admin, duties, machines, mirrors, summary, tables};
 use crate::tools::metrics::collect;
@@ -127,7 +128,7 @@ impl ThisMachine {
             Question::SetDuty { name, duty } => {
                 let chosen = machines::to_change(&Fleet::of(&admin).await?, &name, duty.into())?;
                 let mut told = duties::assign(&admin, &name, chosen.get(), duty).await?;
-                told.sentences.extend(chosen.spared);
+                told.sentences.extend(chosen.spared.into_iter().chain(told.notes));
                 json!({ "sentences": told.sentences, "warning": told.warning })
             }
             Question::Snapshot { mount, directory, name } => {
@@ -212,6 +213,7 @@ async fn status(admin: &Admin) -> anyhow::Result<Value> {
         Ok(all) => told["mirrors"] = all.iter().map(mirrors::json).collect(),
         Err(error) => log::debug!("the mirrors cannot be listed: {error:#}"),
     }
+    told["unequal"] = json!(Unequal::all(admin, status).await?);
     told["says"] = json!({
         "spare": fleet.spare(admin, outlook.as_ref()).await,
         "history": outlook.as_ref().and_then(summary::history),

@@ -94,6 +94,8 @@ pub(crate) const CLAIMS_LEVEL: u32 = 5;
 pub(crate) const DRIVE_LEVEL: u32 = 6;
 /// The leader can ask other monitors to ping a server.
 pub(crate) const PING_LEVEL: u32 = 6;
+/// The leader lists the files and snapshots that have data in given stripes.
+pub(crate) const HOLDERS_LEVEL: u32 = 6;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -13,6 +13,7 @@ use super::activity;
 use super::claims;
 use super::containers;
 use super::events::Event;
+use super::holders::{Cursor, Holders};
 use super::lending::Away;
 use super::mirrors::{self, Mirror};
 use super::queries::MapSlice;
@@ -169,6 +170,13 @@ pub enum Request {
     Claims(claims::Request),
     /// The servers' drives. Answered by [`Response::Drives`]. Level 6.
     Drives,
+    /// List the files and snapshots that have data in up to 1,024 stripes. Answered by
+    /// [`Response::Holders`]. Level 6.
+    Holders {
+        stripes: BTreeSet<StripeId>,
+        /// The cursor from the previous reply; zeros in the first request.
+        from: Cursor,
+    },
 }
 
 /// An entry in the list of snapshots.
@@ -245,6 +253,12 @@ pub enum Response {
     Claims(claims::Response),
     /// Level 6.
     Drives(Vec<(ServerId, Drive)>),
+    /// Level 6.
+    Holders {
+        found: Holders,
+        /// The cursor for the next request; `None` at the end.
+        next: Option<Cursor>,
+    },
 }
 
 /// The further failures that the cluster can tolerate, if members that are down or may stop at any
@@ -406,6 +420,21 @@ pub(crate) fn listed(names: &[impl Borrow<str>]) -> String {
     joined(names, "and")
 }
 
+/// Formats a size for people: `1.5 GiB`.
+pub(crate) fn sized(count: u64) -> String {
+    const UNITS: [&str; 6] = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB"];
+    let mut unit = 0;
+    let mut scaled = count as f64;
+    while scaled >= 1024.0 && unit + 1 < UNITS.len() {
+        scaled /= 1024.0;
+        unit += 1;
+    }
+    match unit {
+        0 => counted(count, "byte"),
+        _ => format!("{scaled:.1} {}", UNITS[unit]),
+    }
+}
+
 /// Formats names as alternatives: `a, b or c`.
 pub(crate) fn any_of(names: &[impl Borrow<str>]) -> String {
     joined(names, "or")
@@ -459,10 +488,21 @@ pub struct Overview {
 /// The kinds of the warnings about a server that is up, but whose shards do not count.
 pub(crate) const DISK_ERRORS: &str = "disk-errors";
 pub(crate) const SERVER_UNREACHABLE: &str = "server-unreachable";
+/// The kinds of the reasons that say that new data does not fit.
+pub(crate) const SERVERS_FULL: &str = "servers-full";
+pub(crate) const MONITORS_FULL: &str = "monitors-full";
+
+/// The words by which commands find the reason about work that has paused for lack of space.
+pub(crate) const LACKS_SPACE: &str = "cannot be rebuilt or moved until there is more free space";
 
 /// Returns an element of [`Overview::reason_keys`].
 pub(crate) fn reason_key(health: Health, kind: &str, subject: &str) -> String {
     format!("{health:?} {kind} {subject:?}")
+}
+
+/// Returns the kind in a [`reason_key`].
+pub(crate) fn reason_kind(key: &str) -> Option<&str> {
+    key.split(' ').nth(1)
 }
 
 /// The progress of rebuilding.

@@ -35,6 +35,7 @@ pub(crate) mod feed;
 pub(crate) mod formats;
 pub(crate) mod frame;
 pub(crate) mod hello;
+pub(crate) mod holders;
 pub mod keys;
 pub mod leases;
 pub mod lending;

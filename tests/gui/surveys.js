@@ -66,4 +66,11 @@ await browse(0, async (page) => {
   } finally {
     run('umount', ['--lazy', disk]);
   }
+
+  // These servers share one disk, so the advice is added to a real answer.
+  const status = await (await page.waitForResponse(/\/status/)).json();
+  assert.deepEqual(status.unequal, []);
+  const advised = { ...status, unequal: [{ text: 'the machines are unequal' }] };
+  await page.route(({ pathname }) => pathname.endsWith('/status'), (route) => route.fulfill({ json: advised }));
+  await sees(page, 'The machines are unequal');
 });

@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use super::starts::CACHE;
 use crate::bench::Bench;
 use crate::cluster::{remove_if_exists, server};
+use crate::command::LIST_LOST;
 use crate::report::Growth;
 
 /// The directories of a server that contain shards.
@@ -24,6 +25,20 @@ pub(super) fn run(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     bench.cluster.start("server-3")?;
 
     wiped(bench)?;
+    end_maintenance(bench)
+}
+
+/// Lists the lost files and their snapshots while about half of the stripes are unreadable.
+pub(super) fn lost(bench: &mut Bench<'_>) -> anyhow::Result<()> {
+    bench.cluster.run("okapifs server maintenance server-4")?;
+    stop(bench, "server-4")?;
+    stop(bench, "server-3")?;
+    bench.command("two down", LIST_LOST, Growth::Linear);
+    bench.cluster.start("server-3")?;
+    end_maintenance(bench)
+}
+
+fn end_maintenance(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     bench.cluster.start("server-4")?;
     bench.cluster.run("okapifs server maintenance server-4 --end")?;
     // The leader stays busy for a time that grows with the shards that were missing, and the next

@@ -38,6 +38,8 @@ pub(crate) enum Step {
     Web,
     /// Assess the health with one server down, two down, and one wiped.
     Degraded,
+    /// List the lost files and their snapshots with two servers down.
+    Lost,
     /// Do nothing for a minute, while the servers probe their disks and the leader pings them.
     Idle,
     /// Append to a log, run `find`, and read the disk image.
@@ -79,6 +81,7 @@ impl Step {
             Self::Commands => commands::run,
             Self::Web => web::run,
             Self::Degraded => degraded::run,
+            Self::Lost => degraded::lost,
             Self::Idle => workloads::idle,
             Self::Workloads => workloads::run,
             Self::Drain => drain::run,

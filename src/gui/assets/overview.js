@@ -59,7 +59,8 @@ function firstStep({ mounts: [mount] }) {
 
 function spaceSection({ health, signal }) {
   const [[bar, fill], used, free, past] = [gauge('Used space'), el('span'), el('span.quiet'), el('p.quiet')];
-  const element = hidden(section('Space', el('p.line', used, free), bar, past));
+  const [advice, showAdvice] = sentences('.quiet');
+  const element = hidden(section('Space', el('p.line', used, free), bar, past, advice));
   function show(space) {
     if (!space) return;
     const all = space.used_bytes + space.free_bytes;
@@ -71,6 +72,7 @@ function spaceSection({ health, signal }) {
   health.listen(signal, (status) => {
     show(status.space);
     say(past, withLocalTimes(status.says?.history));
+    showAdvice((status.unequal ?? []).map(({ text }) => text));
   });
   return [element, show];
 }

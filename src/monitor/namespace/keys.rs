@@ -480,6 +480,10 @@ pub(super) fn references(stripe: StripeId) -> Span<Reference> {
     Span::of_prefix(key(&[&be(stripe.0)]))
 }
 
+pub(super) fn references_from(stripe: StripeId, ino: Ino, window: u64) -> Span<Reference> {
+    references(stripe).starting_at(reference(stripe, ino, window))
+}
+
 pub(super) fn dead_shard(server: ServerId, shard: ShardId) -> Key<DeadShard> {
     key(&[&be(server.0), &be(shard.stripe.0), &[shard.index.0]])
 }

@@ -11,6 +11,7 @@
 //! and the rest are only counted, unless they are unreadable or have another problem too.
 
 mod faults;
+pub(crate) mod lost;
 mod servers;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ use crate::host::config::find;
 use crate::host::text::print;
 use crate::types::{Ino, ServerId, StripeId, StripeRecord};
 use crate::wire::admin::{Request, Response, counted};
+use crate::wire::holders::Holders;
 use crate::wire::shards::Verdict;
 
 /// The number of stripes per batch: the most that the leader returns ...
@@ -51,6 +53,8 @@ pub(crate) struct Check {
     unreachable_listed: u64,
     /// The number of shards on each unreachable server that were only counted.
     unlisted: BTreeMap<ServerId, u64>,
+    /// The stripes that are lost, or will be unless a server returns.
+    unreadable: Vec<StripeId>,
 }
 
 /// Waits until no server is scanning its disk. Until then, a server cannot tell a missing shard
@@ -83,6 +87,7 @@ impl Check {
             unchecked: 0,
             unreachable_listed: 0,
             unlisted: BTreeMap::new(),
+            unreadable: Vec::new(),
         })
     }
 
@@ -127,6 +132,19 @@ impl Check {
                 self.tell_unlisted();
                 return Ok(());
             }
+        }
+    }
+
+    /// Returns the [holders](lost::holders) of the unreadable stripes that the check has found.
+    pub(crate) async fn holders(&self) -> anyhow::Result<Option<Holders>> {
+        lost::holders(&self.admin, &self.unreadable).await
+    }
+
+    /// Prints how to give up the unreadable stripes, if there are any.
+    pub(crate) async fn advise(&self) -> anyhow::Result<()> {
+        match self.unreadable.len() {
+            0 => Ok(()),
+            stripes => lost::advise(&self.admin, stripes, self.holders().await?).await,
         }
     }
 
@@ -213,7 +231,7 @@ impl Check {
         }
         let (id, spare) = (stripe.id, stripe.width.parity);
         match readability(wrong, spare) {
-            Readability::Readable => {}
+            Readability::Readable => return,
             Readability::Unknown => print::line(format_args!(
                 "  stripe {id} depends on shards that were not checked: bring their servers back, and check again. It is lost only if they are"
             )),
@@ -222,6 +240,7 @@ impl Check {
                 counted(bad as u64, "bad shard")
             )),
         }
+        self.unreadable.push(id);
     }
 
     fn tell_unlisted(&mut self) {

@@ -7,8 +7,12 @@ use super::fleet::Fleet;
 use super::{Admin, machines, payload};
 use crate::host::config::find;
 use crate::host::text::print;
+use crate::types::space::reboot_grace;
 use crate::types::{Ino, ServerDuty};
-use crate::wire::admin::{Losses, NEXT_REASON, Request, Response, counted, listed};
+use crate::wire::admin::{
+    Losses, MONITORS_FULL, NEXT_REASON, Request, Response, SERVERS_FULL, counted, listed,
+    reason_kind,
+};
 
 /// The data that would be lost, with the paths of the example files.
 pub(crate) struct LossReport {
@@ -21,6 +25,8 @@ pub(crate) struct LossReport {
     is_everything: bool,
     /// Whether stripes are at risk, or other servers are in maintenance.
     is_degraded: bool,
+    /// Whether some writes lack space already.
+    is_full: bool,
 }
 
 async fn paths(admin: &Admin, inos: &[Ino]) -> anyhow::Result<Vec<String>> {
@@ -40,12 +46,22 @@ impl LossReport {
         let is_everything = others().all(|one| one.is_lent());
         let is_degraded = fleet.status.stripes.at_risk > 0
             || others().any(|one| one.duty == ServerDuty::Maintenance);
+        let mut kinds = fleet.reason_keys.iter().filter_map(|key| reason_kind(key));
+        let is_full = kinds.any(|kind| [SERVERS_FULL, MONITORS_FULL].contains(&kind));
         let losses = admin.losses(servers).await?;
         let unreadable = paths(admin, &losses.files_unreadable).await?;
         let at_risk = paths(admin, &losses.files_at_risk).await?;
         let outlook = admin.outlook(servers).await?;
         let monitors_beside = outlook.map(|outlook| outlook.monitors_beside).unwrap_or_default();
-        Ok(Self { losses, unreadable, at_risk, monitors_beside, is_everything, is_degraded })
+        Ok(Self {
+            losses,
+            unreadable,
+            at_risk,
+            monitors_beside,
+            is_everything,
+            is_degraded,
+            is_full,
+        })
     }
 
     /// Returns whether the servers can be stopped safely, and a sentence that says so.
@@ -57,6 +73,12 @@ impl LossReport {
         }
         let reasons = [self.losses.objection_given(self.is_degraded), self.machines_objection()];
         match reasons.into_iter().flatten().collect::<Vec<_>>().as_slice() {
+            [] if self.is_full => (
+                true,
+                format!(
+                    "yes: everything can be read without {names}; writes already lack space, see `okapifs status`"
+                ),
+            ),
             [] => (true, format!("yes: everything can be read and written without {names}")),
             reasons => (false, format!("no: without {names}, {}", reasons.join(NEXT_REASON))),
         }
@@ -74,6 +96,12 @@ impl LossReport {
     }
 
     pub(crate) fn explain(&self) {
+        if !self.losses.volumes_full.is_empty() {
+            print::line(format_args!(
+                "(writers first wait up to {} minutes for a server to return; then history is dropped, or they fail)",
+                reboot_grace().as_secs() / 60
+            ));
+        }
         for name in &self.losses.unsure {
             print::line(format_args!(
                 "({name} has yet to report its shards or to answer a ping, so it was not counted: try again later)"

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::agent_link::AgentLink;
 use super::client::unless_forbidden;
 use super::fleet::Fleet;
+use super::unequal::Unequal;
 use super::{Admin, mirrors};
 use crate::host::config::find;
 use crate::host::config::node_dir::NodeDir;
@@ -18,13 +19,16 @@ pub(crate) struct Report {
     /// `None` for a client that is restricted to a subtree.
     pub(crate) outlook: Option<Outlook>,
     pub(crate) mirrors: Vec<Mirror>,
+    pub(crate) unequal: Vec<Unequal>,
     pub(crate) units: Vec<UnitStatus>,
 }
 
 impl Report {
     pub(crate) async fn of(admin: &Admin, cluster: &find::Cluster) -> anyhow::Result<Self> {
+        let fleet = Fleet::of(admin).await?;
         Ok(Self {
-            fleet: Fleet::of(admin).await?,
+            unequal: Unequal::all(admin, &fleet.status).await?,
+            fleet,
             outlook: unless_forbidden(admin.outlook(&[]).await)?,
             mirrors: admin.mirrors().await?,
             units: units(cluster).await,
@@ -37,6 +41,7 @@ impl Report {
         json["units"] = self.units.iter().map(unit_json).collect();
         json["outlook"] = json!(self.outlook);
         json["mirrors"] = self.mirrors.iter().map(mirrors::json).collect();
+        json["unequal"] = json!(self.unequal);
         json
     }
 }

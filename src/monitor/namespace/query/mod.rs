@@ -12,6 +12,7 @@ mod cluster;
 mod compaction;
 mod counts;
 mod exposure;
+mod holders;
 mod lacking;
 mod listing;
 mod map;
@@ -60,10 +61,13 @@ pub(crate) use cluster::{
     is_orphan, is_quick_to_free, monitors, old_replies, op_seq, orphans, server, servers, session,
     sessions,
 };
-pub(crate) use compaction::{ChangedStripes, Scope, find_compaction_in, lowers_parity};
+pub(crate) use compaction::{
+    Budget, ChangedStripes, Costs, Scope, Trade, find_compaction_in, lowers_parity,
+};
 pub use compaction::{Item, Looked, Outlook, find_compaction};
 pub(crate) use counts::{CountChanges, ShardCounts, shards_on};
 pub(crate) use exposure::{Exposure, Figures, StripeWalk};
+pub(crate) use holders::holders;
 pub use lacking::{Lost, still_lost};
 pub(crate) use map::has_piece;
 pub(crate) use outage::{LostShards, Outage, ShardSet};

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Leadership;
-use super::admin::health::FULL_BYTES;
 use super::admin::status::MONITOR_DOWN;
 use super::state::events::{Now, presence};
+use super::state::servers::full::full_bytes;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::types::{SessionId, StorageClass};
@@ -111,13 +111,13 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
             None => drop(uncertain.insert(machine)),
         }
         let room = state.servers.usage(*id).room_bytes();
-        if is_heard && room < FULL_BYTES && server.class != StorageClass::FAST {
+        if is_heard && room < full_bytes() && server.class != StorageClass::FAST {
             others.push(now(
                 &server.name,
                 (EventKind::DiskFull, "its disk is full: it gets no new data"),
             ));
         // Hysteresis: a disk stops being full only at twice the threshold.
-        } else if is_heard && room >= 2 * FULL_BYTES {
+        } else if is_heard && room >= 2 * full_bytes() {
             others
                 .push(now(&server.name, (EventKind::DiskHasRoom, "its disk has free space again")));
         }

@@ -15,7 +15,7 @@ use crate::monitor::store::{Read, Store, StoreError};
 use crate::types::{Ino, Limit, ServerId, VolumeId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::metadata::Refusal;
-use crate::wire::{claims, containers, mirrors};
+use crate::wire::{claims, containers, holders, mirrors};
 
 /// The maximum number of records that one step of a check examines.
 const CHECK_RECORDS: u64 = 5_000;
@@ -80,6 +80,15 @@ impl Leadership {
                     .on_snapshot(move |read| check::check(read, &cursor, CHECK_RECORDS))
                     .await?;
                 Ok(Response::Checked { records, problems, cursor })
+            }
+            Request::Holders { stripes, .. } if stripes.len() > holders::STRIPES_MAX => {
+                Err(Refusal::Malformed("too many stripes: ask for fewer at a time".to_owned()))
+            }
+            Request::Holders { stripes, from } => {
+                let (found, next) = self
+                    .on_snapshot(move |read| query::holders(read, &stripes, from, CHECK_RECORDS))
+                    .await?;
+                Ok(Response::Holders { found, next })
             }
             Request::RemoveMonitor { name, once_replaced } => {
                 match self.submit(Action::RemoveMonitor { name, once_replaced }.once(id)).await? {

@@ -101,7 +101,10 @@ impl Leadership {
             true => None,
             false => self.state.lock().backups.complaint(self.clock.monotonic()),
         };
+        let shortfall = self.state.lock().rebuild.shortfall();
         let stalls = self.state.lock().rebuild.stalls(self.clock.monotonic());
+        let paused_rewrites = self.state.lock().paused_rewrites();
+        let freeing_nothing = self.state.lock().servers.freeing_nothing();
         let mirrors = query::mirrors(&*self.store)?.into_iter().map(|record| record.mirror);
         Ok(Snapshot {
             without_agent: self.without_agent(&members.machines())?,
@@ -114,7 +117,10 @@ impl Leadership {
             monitors_lack_room: self.member.short_of_room.load(Ordering::Relaxed),
             backups,
             stalls,
+            paused_rewrites,
+            shortfall,
             dropped: self.recently_dropped()?,
+            freeing_nothing,
             protections: query::protections(&*self.store)?,
             overdue_mirrors: mirrors.filter(|it| it.is_overdue(self.clock.now().seconds)).collect(),
             recovery: query::recovery(&*self.store)?,
@@ -177,16 +183,18 @@ impl Leadership {
     /// Returns the volumes that have a path. In a cluster without servers, no volume counts as
     /// full.
     fn volumes_status(&self, has_servers: bool) -> Result<Vec<health::Volume>, Refusal> {
-        let volumes: Vec<(VolumeEntry, bool)> = {
+        let (volumes, full) = {
             let servers = &self.state.lock().servers;
-            let is_full = |volume: &VolumeEntry| {
-                has_servers && servers.raw_room(volume.room_kind()) < health::FULL_BYTES
-            };
-            servers.volumes().iter().map(|volume| (*volume, is_full(volume))).collect()
+            let mut kinds = servers.room_kinds();
+            kinds.retain(|kind| has_servers && servers.is_full(*kind, &[]));
+            let full = kinds.into_iter().map(|kind| (kind, servers.awaited_for_space(kind)));
+            (servers.volumes().to_vec(), BTreeMap::from_iter(full))
         };
-        let with_path = |(entry, is_full): (VolumeEntry, bool)| {
+        let with_path = |entry: VolumeEntry| {
             let path = self.volume_path(entry.id).transpose()?;
-            Some(path.map(|path| health::Volume { path, entry, is_full }))
+            let awaited = full.get(&entry.room_kind());
+            let (is_full, awaited) = (awaited.is_some(), awaited.cloned().unwrap_or_default());
+            Some(path.map(|path| health::Volume { path, entry, is_full, awaited }))
         };
         volumes.into_iter().filter_map(with_path).collect()
     }

@@ -14,6 +14,7 @@ mod machines;
 mod monitors;
 mod paths;
 mod recovery;
+mod rewrites;
 mod servers;
 mod stalls;
 
@@ -24,15 +25,18 @@ pub(crate) use history::{Dropped, is_recent_drop};
 pub(crate) use monitors::{needed_beside, to_spare};
 
 use crate::monitor::namespace::records::Recovery;
-use crate::monitor::service::leader::state::rebuild::Stall;
+use crate::monitor::service::leader::state::rebuild::{Shortfall, Stall};
 use crate::monitor::service::leader::state::servers::Doubt;
+use crate::monitor::service::leader::state::servers::full::full_bytes;
 use crate::monitor::service::vault;
-use crate::types::limits::STRIPE_BYTES_MAX;
+use crate::types::space::reboot_grace;
 use crate::types::{
-    Health, MonitorId, ServerDuty, ServerId, ServerState, StorageClass, VolumeEntry, Weight,
+    Health, MonitorId, ServerDuty, ServerId, ServerState, StorageClass, VolumeEntry, VolumeId,
+    Weight,
 };
 use crate::wire::admin::{
-    MonitorStatus, RebuildStatus, ServerStatus, StripesStatus, counted, listed, reason_key,
+    MONITORS_FULL, MonitorStatus, RebuildStatus, SERVERS_FULL, ServerStatus, StripesStatus,
+    counted, listed, reason_key,
 };
 use crate::wire::machines::Machine;
 use crate::wire::metadata::Absence;
@@ -43,8 +47,6 @@ use crate::wire::servers::Usage;
 
 /// A server is nearly full when its space for new data is below its capacity divided by this.
 const NEARLY_FULL_PART: u64 = 10;
-/// A server with less free space than this is full, because another shard may not fit.
-pub(crate) const FULL_BYTES: u64 = STRIPE_BYTES_MAX as u64;
 /// A disk counts as failing if damage was found on this many of the last 30 days.
 const FAILING_DAYS: u32 = 3;
 
@@ -71,6 +73,9 @@ pub(crate) struct Snapshot {
     pub(crate) unreadable_in_maintenance: u64,
     pub(crate) rebuild: Option<RebuildStatus>,
     pub(crate) stalls: Vec<(ServerId, Stall)>,
+    /// The raw bytes that each volume lacks, if its re-encoding is paused.
+    pub(crate) paused_rewrites: BTreeMap<VolumeId, u64>,
+    pub(crate) shortfall: Shortfall,
     /// True if no majority of the monitors has free disk space.
     pub(crate) monitors_lack_room: bool,
     /// True if the monitors have too few parts of the master key.
@@ -84,6 +89,8 @@ pub(crate) struct Snapshot {
     /// The addresses of each machine and server that runs more than once.
     pub(crate) clones: BTreeMap<String, Vec<String>>,
     pub(crate) dropped: Vec<Dropped>,
+    /// The names of the servers on which deleting frees nothing, although their space is needed.
+    pub(crate) freeing_nothing: BTreeSet<String>,
     pub(crate) protections: Vec<Protection>,
     pub(crate) overdue_mirrors: Vec<Mirror>,
     pub(crate) recovery: Option<Recovery>,
@@ -118,6 +125,8 @@ pub(crate) struct Volume {
     pub(crate) entry: VolumeEntry,
     /// Whether its servers are full.
     pub(crate) is_full: bool,
+    /// The names of the rebooting servers that writers wait for, because it is full without them.
+    pub(crate) awaited: Vec<String>,
 }
 
 /// A problem. Its severity, kind and subjects identify it, while the figures in its text change.
@@ -171,6 +180,8 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>, BTreeSet<Strin
     reasons.extend(paths::reasons(snapshot, &all));
     reasons.extend(stripes(snapshot));
     reasons.extend(stalls::reasons(snapshot));
+    reasons.extend(stalls::lack_of_space(snapshot, &all));
+    reasons.extend(rewrites::reasons(snapshot, &all));
     reasons.extend(servers::reasons(snapshot, &down));
     reasons.extend(monitors::reasons(snapshot, &serving, &down));
     reasons.extend(machines::reasons(snapshot, &all));
@@ -196,19 +207,17 @@ fn writes(snapshot: &Snapshot) -> Vec<Reason> {
     }
     if snapshot.monitors_lack_room {
         let why = "the disks of a majority of the monitors are full: new names and data are refused, deleting works";
-        reasons.push(Reason::new(Health::Error, "monitors-full", why));
+        reasons.push(Reason::new(Health::Error, MONITORS_FULL, why));
     }
     // Lent space is expected to be short or absent at times, and other volumes do not depend on it.
     let severity = |class| if class == StorageClass::LENT { Health::Warn } else { Health::Error };
     // Without a server that takes data there is no free space, but nothing is full.
     let is_full = |one: &&Volume| one.is_full && Domains::of(snapshot, one.entry.class).up > 0;
     let full = snapshot.volumes.iter().filter(is_full);
-    for class in full.map(|volume| volume.entry.class).collect::<BTreeSet<StorageClass>>() {
-        let why = format!(
-            "the servers{} are full: new data is refused, deleting works and frees space",
-            of_class(class)
-        );
-        reasons.push(Reason::new(severity(class), "servers-full", why).about(class.name()));
+    let full = BTreeSet::from_iter(full.map(|volume| (volume.entry.class, &volume.awaited)));
+    for (class, awaited) in full {
+        let why = servers_full(class, awaited);
+        reasons.push(Reason::new(severity(class), SERVERS_FULL, why).about(class.name()));
     }
     let mut less_safe: BTreeMap<(StorageClass, u8), Vec<String>> = BTreeMap::new();
     for Volume { path, entry, .. } in &snapshot.volumes {
@@ -234,14 +243,29 @@ fn writes(snapshot: &Snapshot) -> Vec<Reason> {
     reasons
 }
 
+/// Explains what happens to writes while the servers of a class are full, and how to end that.
+fn servers_full(class: StorageClass, awaited: &[String]) -> String {
+    let class = of_class(class);
+    let remedy = "delete files and named snapshots, or add a disk (okapifs server add --disk DIR)";
+    match awaited {
+        [] => format!("the servers{class} are full: new data is refused; {remedy}"),
+        _ => format!(
+            "writes wait for {}, because the other servers{class} are full; after {} minutes of absence, history is dropped or writes fail: bring the absent servers back into service, {remedy}",
+            listed(awaited),
+            reboot_grace().as_secs() / 60
+        ),
+    }
+}
+
 /// Returns true if a server has so little free space that the status warns of it.
 pub(crate) fn is_nearly_full(usage: Usage) -> bool {
-    usage.room_bytes() < FULL_BYTES.max(usage.capacity_bytes / NEARLY_FULL_PART)
+    usage.room_bytes() < full_bytes().max(usage.capacity_bytes / NEARLY_FULL_PART)
 }
 
 /// Whether writes to a volume wait.
 pub(crate) fn is_waiting(snapshot: &Snapshot, volume: &Volume) -> bool {
-    !volume.entry.takes_writes(Domains::of(snapshot, volume.entry.class).up)
+    !volume.awaited.is_empty()
+        || !volume.entry.takes_writes(Domains::of(snapshot, volume.entry.class).up)
 }
 
 /// Counts of the failure domains that have servers of one class.
@@ -342,7 +366,7 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
             false => "start the servers that are down",
         };
         let why = format!(
-            "{} may not be readable, because too many shards are missing or damaged: {remedy}; if they are gone for good, `okapifs check` lists the lost files: remove them, or restore them from a backup",
+            "{} may not be readable, because too many shards are missing or damaged: {remedy}; if they are gone for good, `okapifs check` lists the lost files and the snapshots that show them: restore the files from a backup or remove them, and only then delete those snapshots",
             counted(unreadable, "stripe")
         );
         reasons.push(Reason::new(Health::Error, "unreadable", why));
@@ -382,6 +406,7 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
         reasons.push(Reason::warn("new-leader", why));
     }
     let placeless = snapshot.rebuild.map_or(0, |rebuild| rebuild.shards_without_place);
+    let placeless = placeless.saturating_sub(snapshot.shortfall.shards);
     if placeless > 0 {
         let remedy = match snapshot.servers.iter().any(|server| server.status.scan().is_some()) {
             true => "wait until the servers have scanned their disks",

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{FAILING_DAYS, FULL_BYTES, Reason, Server, Snapshot, is_nearly_full};
+use super::{FAILING_DAYS, Reason, Server, Snapshot, full_bytes, is_nearly_full};
 use crate::types::{ServerDuty, ServerState};
 use crate::wire::admin::{ServerStatus, counted, listed};
 use crate::wire::machines::{Machine, host};
@@ -189,7 +189,7 @@ fn absence(server: &Server) -> Option<String> {
 fn fullness(server: &ServerStatus) -> Option<(&'static str, String)> {
     let ServerStatus { name, used_bytes, capacity_bytes, .. } = server;
     let usage = Usage { used_bytes: *used_bytes, capacity_bytes: *capacity_bytes };
-    if usage.room_bytes() < FULL_BYTES {
+    if usage.room_bytes() < full_bytes() {
         let text = format!(
             "server {name} is full: its remaining space is reserved for rebuilding, or it has no free inodes (df -i); delete files, or add a server"
         );

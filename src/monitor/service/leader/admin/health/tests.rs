@@ -59,7 +59,7 @@ fn add_lent_volume(now: &mut Snapshot, lenders: &[&str]) {
 fn volume(path: &str, data: u8, parity: u8) -> Volume {
     let policy = VolumePolicy::of_width(Width { data, parity });
     let entry = VolumeEntry::new(VolumeId::ROOT, &policy);
-    Volume { path: path.to_owned(), entry, is_full: false }
+    Volume { path: path.to_owned(), entry, is_full: false, awaited: Vec::new() }
 }
 
 /// Three machines, each with a server and a monitor, and nothing is wrong.
@@ -281,6 +281,12 @@ const CASES: &[Case] = &[
         |now| now.volumes[0].is_full = true,
         Health::Error,
         &["the servers are full: new data is refused"],
+    ),
+    (
+        "an absent server has the remaining space",
+        |now| (now.volumes[0].is_full, now.volumes[0].awaited) = (true, vec!["c".to_owned()]),
+        Health::Error,
+        &["writes wait for c, because the other servers are full"],
     ),
     (
         "the leader is new",

@@ -1,0 +1,124 @@
+//! Finds the files and snapshots that have data in a set of stripes.
+//!
+//! A stripe's references name windows of files, but not the versions that use it. So the search
+//! reads each window's present and kept extents. It visits the windows of all stripes in one order,
+//! because a window of a disk image can have data in thousands of them.
+
+use std::collections::{BTreeMap, BTreeSet, btree_map};
+use std::ops::Range;
+
+use crate::monitor::namespace::history::extent_of;
+use crate::monitor::namespace::keys::{self, WINDOW_BYTES};
+use crate::monitor::namespace::orphans::NOBODY;
+use crate::monitor::namespace::txn::{exists, get, scan};
+use crate::monitor::store::{Read, StoreError, prefix_end};
+use crate::types::{Ino, OpSeq, StripeId, VolumeId};
+use crate::wire::holders::{Cursor, Holders};
+use crate::wire::queries::SnapshotEntry;
+
+/// Returns the holders of these stripes, beginning at `from`. After `records_max` records, the
+/// search finishes its window, and also returns where to continue.
+pub(crate) fn holders(
+    read: &dyn Read,
+    stripes: &BTreeSet<StripeId>,
+    from: Cursor,
+    records_max: u64,
+) -> Result<(Holders, Option<Cursor>), StoreError> {
+    let mut search =
+        Search { read, stripes, found: Holders::default(), unlisted: BTreeMap::new(), records: 0 };
+    let mut ahead = BTreeSet::new();
+    for stripe in stripes {
+        ahead.extend(next_reference(read, *stripe, from)?);
+    }
+    let mut visited = None;
+    while let Some((at @ (ino, window), stripe)) = ahead.pop_first() {
+        if visited.replace(at) != Some(at) {
+            if search.records >= records_max {
+                return Ok((search.found, Some(at)));
+            }
+            search.visit(at)?;
+        }
+        search.records += 1;
+        ahead.extend(next_reference(read, stripe, (ino, window + 1))?);
+    }
+    Ok((search.found, None))
+}
+
+fn next_reference(
+    read: &dyn Read,
+    stripe: StripeId,
+    (ino, window): Cursor,
+) -> Result<Option<(Cursor, StripeId)>, StoreError> {
+    let next = scan(read, &keys::references_from(stripe, ino, window)).next().transpose()?;
+    Ok(next.map(|((_, ino, window), _)| ((ino, window), stripe)))
+}
+
+struct Search<'a> {
+    read: &'a dyn Read,
+    stripes: &'a BTreeSet<StripeId>,
+    found: Holders,
+    /// The snapshots of each visited volume that are not in `found`, oldest first.
+    unlisted: BTreeMap<VolumeId, Vec<SnapshotEntry>>,
+    records: u64,
+}
+
+impl Search<'_> {
+    /// Adds the holders of the extents that begin in one window.
+    fn visit(&mut self, (ino, window): Cursor) -> Result<(), StoreError> {
+        let Some(inode) = get(self.read, &keys::inode(ino))? else { return Ok(()) };
+        let volume = inode.volume.present();
+        let life = match inode.nlink {
+            0 => life_of_removed(self.read, ino)?,
+            _ => OpSeq(0)..OpSeq(u64::MAX),
+        };
+        // Unless a shelved file is being taken apart, each snapshot of it keeps all its extents.
+        let is_whole = inode.volume.is_past() && !exists(self.read, &keys::orphan(NOBODY, ino))?;
+        let pieces = keys::pieces(ino, window * WINDOW_BYTES, (window + 1) * WINDOW_BYTES);
+        for found in scan(self.read, &pieces) {
+            let ((_, offset), piece) = found?;
+            let extent = piece.extent(offset);
+            self.records += 1;
+            if self.stripes.contains(&extent.stripe) {
+                self.found.files.extend((!inode.volume.is_past()).then_some(ino));
+                let start = if is_whole { life.start } else { extent.birth };
+                self.add_snapshots(volume, start..life.end)?;
+            }
+        }
+        for found in scan(self.read, &keys::olds(&pieces.from, &pieces.to)) {
+            let ((key, birth), old) = found?;
+            self.records += 1;
+            if extent_of(&key, &old)?.is_some_and(|(_, kept)| self.stripes.contains(&kept.stripe)) {
+                self.add_snapshots(volume, birth..old.died)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the snapshots that were created during the life of an extent.
+    fn add_snapshots(&mut self, volume: VolumeId, life: Range<OpSeq>) -> Result<(), StoreError> {
+        let unlisted = match self.unlisted.entry(volume) {
+            btree_map::Entry::Occupied(known) => known.into_mut(),
+            btree_map::Entry::Vacant(new) => {
+                let all = super::snapshots(self.read, volume)?;
+                self.records += all.len() as u64;
+                new.insert(all)
+            }
+        };
+        let [from, to] =
+            [life.start, life.end].map(|op| unlisted.partition_point(|one| one.id.op < op));
+        let showing = unlisted.drain(from..to.max(from));
+        self.found.snapshots.extend(showing.map(|snapshot| (volume, snapshot.name)));
+        Ok(())
+    }
+}
+
+/// Returns the part of the log in which snapshots show a removed file.
+fn life_of_removed(read: &dyn Read, ino: Ino) -> Result<Range<OpSeq>, StoreError> {
+    let key = keys::inode(ino);
+    let mut versions = scan(read, &keys::olds(key.bytes(), &prefix_end(key.bytes())));
+    let Some(((_, birth), first)) = versions.next().transpose()? else {
+        return Ok(OpSeq(0)..OpSeq(0));
+    };
+    let last = versions.next_back().transpose()?.map_or(first, |(_, last)| last);
+    Ok(birth..last.died)
+}

@@ -1,0 +1,148 @@
+//! Tells the administrator how to give up data that cannot be read.
+//!
+//! An unreadable stripe is an error, and keeps its servers from being removed, for as long as any
+//! file or snapshot shows it. The cluster never gives it up by itself, because a disk may return.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use crate::host::config::{find, xattr};
+use crate::host::text::path::quoted;
+use crate::host::text::{print, when};
+use crate::tools::admin::{Admin, payload, unexpected};
+use crate::types::level::HOLDERS_LEVEL;
+use crate::types::{Ino, StripeId};
+use crate::wire::admin::{Request, Response, Status, counted};
+use crate::wire::holders::{Holders, STRIPES_MAX};
+
+/// The number of paths in one request.
+const PATHS_MAX: usize = 128;
+
+/// Returns the files and snapshots that keep these stripes alive; `None` while the cluster's level
+/// is too low for that query.
+pub(crate) async fn holders(
+    admin: &Admin,
+    stripes: &[StripeId],
+) -> anyhow::Result<Option<Holders>> {
+    if admin.level() < HOLDERS_LEVEL {
+        return Ok(None);
+    }
+    let mut all = Holders::default();
+    for some in stripes.chunks(STRIPES_MAX) {
+        let mut cursor = Some((Ino(0), 0));
+        while let Some(from) = cursor {
+            let request = Request::Holders { stripes: some.iter().copied().collect(), from };
+            let Response::Holders { found, next } = admin.ask(&request).await? else {
+                return Err(unexpected());
+            };
+            all.files.extend(found.files);
+            all.snapshots.extend(found.snapshots);
+            cursor = next;
+        }
+    }
+    Ok(Some(all))
+}
+
+/// Prints the steps that give up this many unreadable stripes.
+pub(super) async fn advise(
+    admin: &Admin,
+    stripes: usize,
+    holders: Option<Holders>,
+) -> anyhow::Result<()> {
+    print::line(format_args!(
+        "\n{} cannot be read. If a missing server or disk can return, bring it back instead of taking these steps.",
+        counted(stripes as u64, "stripe")
+    ));
+    print::line(
+        "* Restore the files that you need from a backup or an older snapshot, before you delete a snapshot or a mirror runs again. Copy any that are still readable out of the cluster.",
+    );
+    match holders {
+        Some(holders) => {
+            list_files(admin, &holders).await?;
+            list_snapshots(admin, &holders).await?;
+        }
+        None => print::line(
+            "* Remove the other files named above. Then delete the snapshots that show the lost data, including those of mirrors: okapifs snapshot delete --showing FILE",
+        ),
+    }
+    print::line(
+        "* Run `okapifs check` again, because removing a file can add a snapshot to the history.\n",
+    );
+    Ok(())
+}
+
+async fn list_files(admin: &Admin, holders: &Holders) -> anyhow::Result<()> {
+    if holders.files.is_empty() {
+        return Ok(());
+    }
+    print::line(
+        "* Remove or replace these files (`find MOUNT -inum INODE` shows hard links and decrypted names):",
+    );
+    for some in Vec::from_iter(holders.files.iter().copied()).chunks(PATHS_MAX) {
+        let paths = payload!(admin.ask(&Request::Paths(some.to_vec())).await?, Response::Paths)?;
+        for (ino, path) in some.iter().zip(paths) {
+            let name = match path {
+                Some(path) => quoted(Path::new(OsStr::from_bytes(&path))),
+                None => "a removed file that a program must close; see `okapifs who`".to_owned(),
+            };
+            print::line(format_args!("    {name} (inode {ino})"));
+        }
+    }
+    Ok(())
+}
+
+async fn list_snapshots(admin: &Admin, holders: &Holders) -> anyhow::Result<()> {
+    if holders.snapshots.is_empty() {
+        return Ok(());
+    }
+    print::line(
+        "* Delete the snapshots that show the lost data. This also deletes their versions of all other files:",
+    );
+    let (volumes, mirrors) = (admin.volumes().await?, admin.mirrors().await?);
+    let protections = admin.protections().await?.unwrap_or_default();
+    let mount = root_mount(&admin.status().await?).unwrap_or_else(|| "MOUNT".into());
+    for (id, name) in &holders.snapshots {
+        // A volume that was just deleted has taken its snapshots along.
+        let Some(volume) = volumes.iter().find(|volume| volume.id == *id) else { continue };
+        let protection = protections.iter().find(|protection| protection.volume == *id);
+        let mut protected = protection.into_iter().flat_map(|protection| &protection.snapshots);
+        if let Some((_, left_s)) = protected.find(|(protected, _)| protected == name) {
+            let end = when::printed((UNIX_EPOCH.elapsed()?.as_secs() + left_s).cast_signed());
+            print::line(format_args!(
+                "    # {name} of {} is protected until {end}: check again then, or see `okapifs volume unprotect --help`",
+                quoted(volume.path.as_ref())
+            ));
+            continue;
+        }
+        for mirror in mirrors.iter().filter(|mirror| mirror.bases.contains(name)) {
+            print::line(format_args!(
+                "    # without {name}, the next run of the mirror at {}:{} compares all files",
+                mirror.host, mirror.destination
+            ));
+        }
+        let directory = shell_word(&format!("{mount}{}", volume.path));
+        print::line(format_args!("    okapifs snapshot delete {} {directory}", shell_word(name)));
+    }
+    Ok(())
+}
+
+/// Returns a working mount of the whole cluster on this machine, so that commands can be pasted.
+fn root_mount(status: &Status) -> Option<String> {
+    let id = Some(status.cluster.to_string().into_bytes());
+    let local = status.clients.iter().filter(|client| client.pid.is_some());
+    local.map(|client| client.mountpoint.clone()).find(|mountpoint| {
+        let path = Path::new(mountpoint);
+        xattr::get(path, "user.okapifs.cluster").is_ok_and(|cluster| cluster == id)
+            && find::directory_of(path).is_ok_and(|ino| ino == Ino::ROOT)
+    })
+}
+
+/// Quotes a word for the shell, unless it is plain.
+fn shell_word(word: &str) -> String {
+    match word.chars().all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c)) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
