@@ -49,7 +49,7 @@ pub(super) struct Arguments {
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
     let tree = Tree::new(&Dir::open(&arguments.dir)?)?;
     // The present state also shows whether a volume has been idle since a given time.
-    let present = tree.take_snapshot(&find::cluster_of(&arguments.dir, cluster)?, "diff")?;
+    let present = tree.take_snapshot(&find::cluster_of(&arguments.dir, cluster)?, "diff")?.name;
     let volumes = tree.volumes()?;
     let mut from = view(&tree, &volumes, &arguments.from)?;
     let mut to = view(&tree, &volumes, arguments.to.as_ref().unwrap_or(&present))?;

@@ -164,7 +164,8 @@ fn once(job: &Job<'_>) -> anyhow::Result<()> {
     let report = mirror::run(job, &|line| status.show(line))?;
     drop(status);
     let now = when::printed(SystemClock::new().now().seconds);
-    print::line(format_args!("{now}  {} is up to date; {report}", quoted(&job.destination)));
+    let result = if report.lacks_writes { "has all saved data" } else { "is up to date" };
+    print::line(format_args!("{now}  {} {result}; {report}", quoted(&job.destination)));
     Ok(())
 }
 

@@ -150,5 +150,7 @@ fn take_snapshot(
     let existing = path.ancestors().find(|above| above.is_dir() && !above.is_symlink());
     let cluster = find::cluster_of(existing.unwrap_or(path), cluster)?;
     let request = Request::CreateSnapshot { directory, name: name.to_owned() };
-    admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| admin.change(request).await.map(drop))
+    admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| {
+        admin::snapshots::request(admin, request).await.map(drop)
+    })
 }

@@ -26,7 +26,7 @@ pub(super) enum Command {
     /// Create a snapshot of a volume.
     ///
     /// The snapshot includes all earlier writes from every machine. If a mount is unreachable, the
-    /// command names it in a warning.
+    /// command names it in a warning. If writes are waiting for servers, the command waits too.
     Create(Which),
     /// Delete a snapshot, or all snapshots that contain a path.
     ///
@@ -111,7 +111,7 @@ fn create(path: &Path, name: &str, cluster: Option<&str>) -> anyhow::Result<()> 
     let request = Request::CreateSnapshot { directory, name: name.to_owned() };
     let cluster = find::cluster_of(path, cluster)?;
     let answer = admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| {
-        admin.change(request).await.with_context(|| path.display().to_string())
+        admin::snapshots::request(admin, request).await.with_context(|| path.display().to_string())
     })?;
     print::line(format_args!("created snapshot {name} of {}", path.display()));
     warn_of_absent_mounts(&format!("snapshot {name}"), answer)

@@ -6,6 +6,7 @@ use super::trouble::{Trouble, Troubled};
 use crate::host::config::find::{self, Cluster};
 use crate::host::text::path::quoted;
 
+#[derive(Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "they are the command's flags")]
 pub(crate) struct Job<'a> {
     /// Both paths are absolute.

@@ -17,6 +17,10 @@
 //! Nothing is overwritten or deleted: the old file is set aside for a week. [`destination`] hides
 //! the differences between filesystems, and [`ledger`] notices changes that other programs made
 //! there.
+//!
+//! If a mount could not save its writes, the snapshot may show a file as empty of which the mirror
+//! has the only good copy. Such a run patches nothing in place and does not count as complete, so
+//! the files that it sets aside are kept as a part of the last complete copy.
 
 mod destination;
 mod doubts;
@@ -57,7 +61,7 @@ use crate::host::text::path::quoted;
 use crate::host::text::print;
 use crate::tools::survey::diff::Diff;
 use crate::tools::survey::view::View;
-use crate::tools::survey::{SnapshotGone, Tree};
+use crate::tools::survey::{SnapshotGone, Taken, Tree};
 use crate::wire::metadata::Refusal;
 
 /// Brings a mirror up to date, and tells the monitors how that went.
@@ -98,7 +102,8 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
         existing => begin(job, existing, &record, &neighbours)?,
     };
 
-    let name = tree.take_snapshot(&cluster, "mirror")?;
+    let Taken { name, lacks_writes } = tree.take_snapshot(&cluster, "mirror")?;
+    let job = &Job { in_place: job.in_place && !lacks_writes, ..job.clone() };
     let volumes = tree.volumes()?;
     let target = View::named(&tree, &volumes, &name)?;
     let snapshot = target.own().cloned().ok_or(SnapshotGone)?;
@@ -126,7 +131,7 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     } else if !has_base {
         state.doubts.add_tree(Path::new(""), Check::Content);
     }
-    notes::print(job, &destination, &volumes)?;
+    notes::print(job, &destination, &volumes, lacks_writes)?;
     let (ledger, renames) = plan(job, &destination, &diff, &mut state);
     (state.origin, state.base) = (origin, name);
     destination.save(&state)?;
@@ -135,19 +140,21 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
 
     let renamed = moves::perform(&ledger, &source, &renames).with_context(|| job.unplugged())?;
     let (mut report, failed): (Report, Doubts) =
-        Reconciler::new(job, progress, &source, &ledger).run()?;
-    report.renamed = renamed;
+        Reconciler::new(job, progress, &source, &ledger).run().map_err(|it| source.explain(it))?;
+    (report.renamed, report.lacks_writes) = (renamed, lacks_writes);
     report.shortcomings().iter().for_each(print::note);
     destination.sync().with_context(|| job.unplugged())?;
     (state.doubts, state.moves) = (failed, Vec::new());
-    if report.failed == 0 {
+    if report.failed == 0 && !lacks_writes {
         destination.mark_complete().with_context(|| job.unplugged())?;
         state.copied = Some(snapshot.time.seconds);
     }
     destination.save(&state)?;
-    ensure!(report.failed == 0, report.failure());
-    record.complete(&state)?;
-    destination.expire()?;
+    ensure!(report.failed == 0, source.explain(report.failure().into()));
+    record.finish(&state, lacks_writes.then_some(Trouble::Unsaved))?;
+    if !lacks_writes {
+        destination.expire()?;
+    }
     Ok(report)
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use super::destination::Destination;
+use super::destination::{Destination, HOME};
 use super::job::Job;
 use crate::fuse::MountEntry;
 use crate::host::text::path::quoted;
@@ -15,9 +15,16 @@ pub(super) fn print(
     job: &Job<'_>,
     destination: &Destination<'_>,
     volumes: &[Volume],
+    lacks_writes: bool,
 ) -> anyhow::Result<()> {
     let (source, shown) = (job.source.canonicalize()?, quoted(&job.destination));
     destination.abilities.limits().iter().for_each(note);
+    if lacks_writes {
+        note(format_args!(
+            "this run changes no file in place, and keeps the previous copies in {}",
+            quoted(&job.destination.join(HOME).join("replaced"))
+        ));
+    }
     if job.in_place && !destination.abilities.link_counts {
         note("the destination does not show which files are hard links, so --in-place is ignored");
     }

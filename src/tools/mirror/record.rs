@@ -122,13 +122,12 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// Records a complete copy, unless the mirror was forgotten during the run.
-    pub(super) fn complete(&self, state: &State) -> anyhow::Result<()> {
+    /// Records that a run has copied its whole snapshot, unless the mirror was forgotten meanwhile.
+    pub(super) fn finish(&self, state: &State, trouble: Option<Trouble>) -> anyhow::Result<()> {
+        let trouble = trouble.map(|it| it.to_string());
         admin::run_at(self.cluster, SURVEY_LEVEL, async |admin| {
             match with_id(admin, state.id).await? {
-                Some(own) => {
-                    store(admin, Mirror { copied: state.copied, trouble: None, ..own }).await
-                }
+                Some(own) => store(admin, Mirror { copied: state.copied, trouble, ..own }).await,
                 None => Ok(()),
             }
         })

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use parking_lot::RwLock;
 use rustix::io::Errno;
 
@@ -53,7 +53,8 @@ impl<'a> Source<'a> {
         for (id, dir) in opened {
             parts.extend(view.root(id)?.map(|(path, _)| (path, (id, dir))));
         }
-        if let (_, Err(why)) = parts.get(Path::new("")).context(SnapshotGone)? {
+        if let (id, Err(why)) = parts.get(Path::new("")).context(SnapshotGone)? {
+            ensure!(!has_lost(&view, *id), SnapshotGone);
             return Err(Trouble::Source.with(format!("the source cannot be read: {why}")).into());
         }
         Ok(Self { view: RwLock::new(view), parts, locked })
@@ -102,11 +103,24 @@ impl<'a> Source<'a> {
         self.view.read().confirm(volume).map_err(|it| original.error(io::Error::other(it)))
     }
 
+    /// Names a deleted snapshot as the cause of a failed run. Reads fail in many ways without it.
+    pub(super) fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+        let view = self.view.read();
+        match self.parts.values().any(|(volume, _)| has_lost(&view, *volume)) {
+            true => anyhow!("{}", error.root_cause()).context(SnapshotGone),
+            false => error,
+        }
+    }
+
     /// Returns true if an error means that the whole source is gone.
     pub(super) fn is_broken_by(&self, error: &PathError) -> bool {
         [Errno::STALE, Errno::NOTCONN, Errno::CONNABORTED].into_iter().any(|errno| error.is(errno))
             && self.confirm(Path::new("")).is_err()
     }
+}
+
+fn has_lost(view: &View<'_>, volume: VolumeId) -> bool {
+    view.confirm(volume).is_err_and(|error| error.is::<SnapshotGone>())
 }
 
 fn open_volume(live: &mut View<'_>, volume: &Volume, name: &str) -> anyhow::Result<Dir> {

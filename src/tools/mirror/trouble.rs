@@ -1,10 +1,11 @@
-//! The reasons for a failed run that the monitors store.
+//! The reasons for a failed or incomplete run that the monitors store.
 //!
 //! Every client can read them, and they lie unencrypted on the monitors' disks. So they are fixed
 //! sentences, and only the command's own output names files.
 
 use std::fmt::{self, Display};
 
+use crate::tools::survey::SnapshotGone;
 use crate::wire::admin::counted;
 
 #[derive(Clone, Copy, Debug)]
@@ -13,6 +14,8 @@ pub(super) enum Trouble {
     Disk,
     Full,
     Source,
+    SnapshotGone,
+    Unsaved,
     OtherSource,
     Paths(u64),
     Other,
@@ -32,6 +35,9 @@ impl Trouble {
     }
 
     pub(super) fn of(error: &anyhow::Error) -> Self {
+        if error.is::<SnapshotGone>() {
+            return Self::SnapshotGone;
+        }
         error.downcast_ref().map_or(Self::Other, |it: &Troubled| it.trouble)
     }
 }
@@ -43,6 +49,8 @@ impl Display for Trouble {
             Self::Full => return f.write_str("the destination is full: free some space on it"),
             Self::Disk => "the destination cannot be written",
             Self::Source => "the source cannot be read",
+            Self::SnapshotGone => "its snapshot was deleted, probably for lack of space",
+            Self::Unsaved => "the copy lacks writes that a mount could not save",
             Self::OtherSource => "the destination does not continue this source",
             Self::Paths(count) => &format!("{} could not be copied", counted(*count, "path")),
             Self::Other => "the run has ended with an error",

@@ -27,15 +27,24 @@ use crate::tools::admin;
 use crate::types::level::SURVEY_LEVEL;
 use crate::types::{Ino, Timestamp, VolumeId};
 use crate::wire::admin::{Request, Response};
-use crate::wire::mirrors::{self, TEMPORARY};
+use crate::wire::mirrors::{self, STALLED, TEMPORARY};
 use crate::wire::queries::SnapshotEntry;
 use crate::wire::survey::{ATTRIBUTE, Cursor, PAGE_BYTES_MAX, Page, Row, Step, Survey};
 use crate::wire::{decode, encode};
 
 /// Marks the error of a survey whose snapshot no longer exists.
 #[derive(Debug, thiserror::Error)]
-#[error("a snapshot was deleted while it was being read: run the command again")]
+#[error(
+    "a snapshot was deleted while it was being read, which happens when the cluster runs out of space: see `okapifs status`, free some space or pause the programs that write, and run the command again"
+)]
 pub(crate) struct SnapshotGone;
+
+/// A new temporary snapshot.
+pub(crate) struct Taken {
+    pub(crate) name: String,
+    /// Whether a connected mount may have failed to save its writes for it.
+    pub(crate) lacks_writes: bool,
+}
 
 /// A directory on a mount, with everything below it.
 pub(crate) struct Tree {
@@ -153,21 +162,27 @@ impl Tree {
         Ok(View::new(self, self.volumes()?.into_iter().map(|volume| (volume, State::Live))))
     }
 
-    /// Creates a temporary snapshot of all its volumes. Returns the snapshot's name.
-    pub(crate) fn take_snapshot(&self, cluster: &Cluster, purpose: &str) -> anyhow::Result<String> {
-        let name = format!("{TEMPORARY}{purpose}-{:016x}", SystemRandom.u128() as u64);
+    /// Creates a temporary snapshot of all its volumes, and warns of writes that it may lack.
+    pub(crate) fn take_snapshot(&self, cluster: &Cluster, purpose: &str) -> anyhow::Result<Taken> {
+        // The number of digits matters: see `mirrors::needs_all_writes`.
+        let name = format!("{TEMPORARY}{purpose}-{:018x}", SystemRandom.u128() >> 56);
         let request = mirrors::Request::Snapshot { directory: self.top, name: name.clone() };
         let answer = admin::run_at(cluster, SURVEY_LEVEL, async |it| {
-            it.change(Request::Mirror(request)).await
+            admin::snapshots::request(it, Request::Mirror(request)).await
         })?;
         let Response::SnapshotCreated { absent_mounts } = answer else {
             return Err(admin::unexpected());
         };
-        for mount in absent_mounts {
-            print::note(format_args!(
-                "the mount {mount} is out of reach: run the command again when it is back, to include its unsaved writes"
-            ));
+        for mount in &absent_mounts {
+            print::note(match mount.strip_suffix(STALLED) {
+                Some(mount) => format!(
+                    "continuing without the unsaved writes of the mount {mount}, so the files that it is writing may be empty or incomplete: run the command again when `okapifs sync` succeeds there"
+                ),
+                None => format!(
+                    "the mount {mount} is out of reach: run the command again when it is back, to include its unsaved writes"
+                ),
+            });
         }
-        Ok(name)
+        Ok(Taken { name, lacks_writes: absent_mounts.iter().any(|it| it.ends_with(STALLED)) })
     }
 }

@@ -58,17 +58,17 @@ tests![
     surveys::du_counts_files_users_and_history,
 ];
 
-const HOME: &str = ".okapifs-mirror";
+pub(crate) const HOME: &str = ".okapifs-mirror";
 
 /// Returns the command `okapifs mirror`.
-fn mirror_command(source: &Path, destination: &Path, flags: &[&str]) -> Command {
+pub(crate) fn mirror_command(source: &Path, destination: &Path, flags: &[&str]) -> Command {
     let mut command = Command::new(OKAPIFS);
     command.arg("mirror").args([source, destination]).args(flags);
     command
 }
 
 /// Makes a run that must succeed, and returns all that it has printed.
-fn mirror(source: &Path, destination: &Path, flags: &[&str]) -> String {
+pub(crate) fn mirror(source: &Path, destination: &Path, flags: &[&str]) -> String {
     let output = mirror_command(source, destination, flags).output().expect("it can be run");
     assert!(output.status.success(), "{}", text(&output));
     text(&output)
@@ -80,7 +80,7 @@ fn mirror_fails(source: &Path, destination: &Path, flags: &[&str], why: &str) {
     assert_fails(&output, why);
 }
 
-fn assert_fails(output: &Output, why: &str) {
+pub(crate) fn assert_fails(output: &Output, why: &str) {
     assert!(output.status.code() == Some(1) && text(output).contains(why), "{}", text(output));
 }
 
@@ -103,7 +103,7 @@ fn rsync_changes(source: &Path, destination: &Path, flags: &[impl AsRef<OsStr>])
     success(rsync.arg(format!("--exclude=/{HOME}")).args([source.join(""), destination.join("")]))
 }
 
-fn assert_mirrored(source: &Path, destination: &Path) {
+pub(crate) fn assert_mirrored(source: &Path, destination: &Path) {
     assert_eq!(rsync_changes(source, destination, &["-H"]), "");
 }
 
@@ -122,10 +122,10 @@ fn signaled_at(command: &Command, signal: &str, calls: &str, nth: impl Display) 
 }
 
 /// A run that stops when one of its threads makes a system call for the nth time.
-struct PausedRun(Option<Child>);
+pub(crate) struct PausedRun(Option<Child>);
 
 impl PausedRun {
-    fn spawn(command: &Command, calls: &str, nth: impl Display) -> Self {
+    pub(crate) fn spawn(command: &Command, calls: &str, nth: impl Display) -> Self {
         need(&["strace"]);
         let mut command = signaled_at(command, "STOP", calls, nth);
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
@@ -133,7 +133,7 @@ impl PausedRun {
     }
 
     /// Lets the run continue to its end. Each of its threads may stop it once more.
-    fn finish(self) -> Output {
+    pub(crate) fn finish(self) -> Output {
         self.finish_with(|| {})
     }
 

@@ -3,7 +3,8 @@
 //! A snapshot shows only committed data, but must include every `write` that returned before it was
 //! requested. So the leader recalls each exclusive grant on the volume's files once, which makes
 //! the holder commit its data. A mount that is cut off is evicted instead, and writes its data only
-//! when it returns, so the administrator is told its name.
+//! when it returns, so the administrator is told its name. A mount that is waiting for servers
+//! holds up every snapshot except a temporary one.
 
 use std::collections::BTreeSet;
 
@@ -18,6 +19,7 @@ use crate::monitor::namespace::{holds, query};
 use crate::types::{FileKind, Ino, SessionId, VolumeId};
 use crate::wire::claims::MOUNTS_DIR;
 use crate::wire::metadata::Refusal;
+use crate::wire::mirrors::{STALLED, needs_all_writes};
 
 impl Leadership {
     /// Makes a snapshot of the volume with that directory. Returns the mounts whose unsaved writes
@@ -30,6 +32,36 @@ impl Leadership {
     ) -> Result<Vec<String>, Refusal> {
         let action = Action::CreateSnapshot { directory, name }.once(id);
         self.submit_after_writes(&[VolumeId::of(directory)], action).await
+    }
+
+    /// Makes a temporary snapshot of the volumes at and below a directory. Returns the mounts whose
+    /// unsaved writes it may lack, among them the [`STALLED`] ones.
+    pub(super) async fn create_temporary(
+        &self,
+        id: Option<u128>,
+        (directory, volumes): (Ino, Vec<VolumeId>),
+        name: String,
+    ) -> Result<Vec<String>, Refusal> {
+        // A write that waits for a key must not hold up the backup of the other volumes.
+        let volumes = self.unlocked(volumes).await?;
+        let action = Action::CreateTemporary { directory, name: name.clone() }.once(id);
+        if needs_all_writes(&name) {
+            return self.submit_after_writes(&volumes, action).await;
+        }
+        let returned = self.returned_mounts()?;
+        let stalled = self.recall_unless_stalled(&volumes).await?;
+        // An earlier attempt, whose answer was lost, may have given up on any mount.
+        let is_repeated = match volumes.first() {
+            Some(first) => query::snapshots(&*self.store, *first)?.iter().any(|it| it.name == name),
+            None => false,
+        };
+        let mut sessions = query::sessions(&*self.store)?;
+        sessions.retain(|(id, it)| it.client.is_mount() && (is_repeated || stalled.contains(id)));
+        self.submit_about(action).await?;
+        let mut absent = self.absent_mounts(&volumes, &returned)?;
+        let clients = sessions.into_iter().map(|(_, session)| session.client);
+        absent.extend(clients.map(|it| format!("{}:{}{STALLED}", it.host, it.mountpoint)));
+        Ok(absent)
     }
 
     /// Submits an action that makes a snapshot, after the mounts have saved their writes to these
@@ -54,6 +86,15 @@ impl Leadership {
             try_join_all(volumes.iter().map(|volume| self.recall_in(*volume, kind))).await?;
         }
         work.await?;
+        self.absent_mounts(volumes, &returned)
+    }
+
+    /// Returns the evicted mounts that may have unsaved writes to these volumes.
+    fn absent_mounts(
+        &self,
+        volumes: &[VolumeId],
+        returned: &BTreeSet<SessionId>,
+    ) -> Result<Vec<String>, Refusal> {
         let mut holders: Vec<SessionId> = Vec::new();
         for volume in volumes {
             holders.extend(

@@ -6,7 +6,7 @@ use crate::types::{
     ClientPolicy, MonitorGrant, Sealing, ServerChanges, TokenGrant, TokenHash, TokenRole,
     VolumeChanges, VolumeId, Weight,
 };
-use crate::wire::trust;
+use crate::wire::{mirrors, trust};
 
 /// Starts a single monitor, and connects an administrator.
 async fn start() -> (Monitors, Peer) {
@@ -119,5 +119,30 @@ fn a_snapshot_names_the_mounts_that_lost_their_session() {
         assert_eq!(admin.call(&once(2, &snapshot("after"))).await, absent(&["host:/mnt"]));
         let _returned = monitors.client(0).await;
         assert_eq!(admin.call(&once(3, &snapshot("back"))).await, absent(&[]));
+    });
+}
+
+#[test]
+fn each_commit_gives_a_mount_more_time_before_a_temporary_snapshot() {
+    simulate(async || {
+        let (monitors, admin) = start().await;
+        let mut servers = Vec::new();
+        for name in ["a", "b"] {
+            servers.push(server(&monitors.cluster, &monitors.running[0], name).await);
+        }
+        let mut writer = monitors.client(0).await;
+        let file = writer.create(b"file").await;
+        let request = mirrors::Request::Snapshot { directory: Ino::ROOT, name: "_a".to_owned() };
+        let request = encode(&once(1, &admin::Request::Mirror(request)));
+        let waiting = task::spawn(ask(admin.connection.clone(), request));
+        sleep(Duration::from_secs(4)).await;
+        let stripe = StripeId(writer.stripes.next().unwrap());
+        writer.mutate(commit(&servers, stripe, file)).await.unwrap();
+        let committed = Instant::now();
+        while !waiting.is_finished() {
+            writer.peer.call(&writer.renewal()).await;
+            sleep(Duration::from_millis(200)).await;
+        }
+        assert_eq!(committed.elapsed().as_secs(), 20);
     });
 }

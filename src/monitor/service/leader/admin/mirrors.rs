@@ -50,10 +50,7 @@ impl Leadership {
                         return Err(Refusal::Malformed(TOO_MANY_SNAPSHOTS.to_owned()));
                     }
                 }
-                let action = Action::CreateTemporary { directory, name }.once(once);
-                // A write that waits for a key must not hold up the backup of the other volumes.
-                let volumes = self.unlocked(volumes).await?;
-                let absent_mounts = self.submit_after_writes(&volumes, action).await?;
+                let absent_mounts = self.create_temporary(once, (directory, volumes), name).await?;
                 return Ok(Response::SnapshotCreated { absent_mounts });
             }
             Request::Record(Mirror { id, .. }) | Request::Forget { id }

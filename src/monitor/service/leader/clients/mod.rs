@@ -9,4 +9,5 @@ mod order;
 mod query;
 pub(super) mod recall;
 mod sessions;
+mod stalled;
 mod turn;

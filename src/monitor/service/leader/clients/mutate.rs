@@ -163,7 +163,7 @@ impl Leadership {
         let refused = refused.or_else(|| self.must_wait(session, &mutation.op));
         let refused = refused.or_else(|| self.must_not_hold(session, &mutation.op));
         let refused = refused.or_else(|| self.must_not_hold_locks(&mutation.op));
-        let refused = refused.or(self.lowers_parity(&mutation.op)?.then_some(Errno::Busy));
+        let refused = refused.or(self.refuses_rewrite(&mutation.op)?.then_some(Errno::Busy));
         // Applying it would fail too, but the name would be in the log by then.
         let refused = refused
             .or(query::has_plaintext_name(&*self.store, &mutation.op)?.then_some(Errno::Stale));
@@ -260,6 +260,12 @@ impl Leadership {
             reply = Err(Errno::Busy);
         }
         self.after(session, op, &reply);
+        if let (Op::Commit(commit), Ok(_)) = (op, &reply)
+            && let Some(first) = commit.pieces.first()
+            && let Some(volume) = query::volume_of(&*self.store, first.piece.ino)?
+        {
+            self.state.lock().sessions.committed(session, volume, self.clock.monotonic());
+        }
         let (mut left, written) = (left_by(op, &reply), op.written());
         if reply.is_ok()
             && !written.is_empty()

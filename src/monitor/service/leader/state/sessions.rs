@@ -37,13 +37,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::types::timing::{POSTPONEMENT_MAX, RECALL_TIMEOUT, SESSION_TIMEOUT, SHARED_TIMEOUT};
-use crate::types::{Ino, LeaseStamp, SessionId};
+use crate::types::{Ino, LeaseStamp, SessionId, VolumeId};
 
 /// A new leader gives live mounts at least this long to attach, even if all leases have lapsed.
 pub(crate) const GRACE_MIN: Duration = Duration::from_secs(1);
 
 /// The minimum interval between notices of one recall. A notice at every check would be too many.
-const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
+pub(crate) const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The sessions of the cluster as the leader sees them. Times are the leader's monotonic clock.
 #[derive(Default, Debug)]
@@ -74,6 +74,8 @@ struct Live {
     /// When it last renewed or asked for a grant, successfully or not.
     heard: Duration,
     progressed: Duration,
+    /// When it last committed data to each volume.
+    committed: BTreeMap<VolumeId, Duration>,
     /// The inodes that the session was asked to release, and that calls are still waiting for.
     recalled: BTreeMap<Ino, Recall>,
     /// Whether the grace period is waiting for it.
@@ -234,6 +236,17 @@ impl Sessions {
         }
     }
 
+    pub(crate) fn committed(&mut self, id: SessionId, volume: VolumeId, now: Duration) {
+        if let Some(live) = self.live.get_mut(&id) {
+            live.committed.insert(volume, now);
+        }
+    }
+
+    /// Returns when the session last committed data to a volume under this leader.
+    pub(crate) fn last_commit(&self, id: SessionId, volume: VolumeId) -> Option<Duration> {
+        self.live.get(&id)?.committed.get(&volume).copied()
+    }
+
     /// One more call waits for the session to release an inode; [`Self::settled`] must follow.
     pub(crate) fn recalled(&mut self, id: SessionId, ino: Ino, now: Duration) {
         if let Some(live) = self.live.get_mut(&id) {
@@ -368,6 +381,7 @@ impl Live {
             postponement: Duration::ZERO,
             heard: now,
             progressed: now,
+            committed: BTreeMap::new(),
             recalled,
             is_awaited,
             grace_passed,
