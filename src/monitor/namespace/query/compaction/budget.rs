@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Bad, Why};
 use crate::types::limits::BLOCK;
 use crate::types::{ServerId, StripeRecord, VolumeEntry, Width};
 use crate::wire::compaction::is_worth_the_reserve;
@@ -72,22 +71,8 @@ impl Budget {
         (is_worth_the_reserve(stripe, trade.live, volume) && trade.gains(width)).then_some(width)
     }
 
-    /// Returns the emptiest of a volume's stripes that await compaction, as many as fit together.
-    pub(super) fn emptiest<'a>(&self, stripes: impl Iterator<Item = &'a Bad>) -> Vec<&'a Bad> {
-        let mut stripes = Vec::from_iter(stripes.filter(|one| one.why == Why::Reclaimable));
-        stripes.sort_by_key(|one| (one.trade.live << 16) / one.trade.freed);
-        let (mut bytes, mut widths) = (0, Vec::new());
-        let fits = |one: &&Bad| {
-            bytes += one.trade.live;
-            if !widths.contains(&one.width) {
-                widths.push(one.width);
-            }
-            widths.iter().all(|width| self.fits(*width, bytes))
-        };
-        stripes.into_iter().take_while(fits).collect()
-    }
-
-    fn fits(&self, width: Width, bytes: u64) -> bool {
+    /// Returns true if this much user data fits at this width.
+    pub(super) fn fits(&self, width: Width, bytes: u64) -> bool {
         let share = bytes.div_ceil(width.data.into());
         let needed = share + share / OVERHEAD_PART + 2 * u64::from(BLOCK);
         self.free.iter().filter(|free| **free >= needed).count() >= width.total()

@@ -328,7 +328,8 @@ fn choose(
     }
     if batch.iter().all(|one| one.why != Why::AtRisk) {
         if let Some(&&Bad { volume, .. }) = batch.iter().find(|one| one.why == Why::Reclaimable) {
-            batch = scope.budgets[&volume].emptiest(bad.iter().filter(|one| one.volume == volume));
+            batch =
+                emptiest(&scope.budgets[&volume], bad.iter().filter(|one| one.volume == volume));
         }
         // Defragmenting its windows may also empty a stripe, and avoids moving the same data twice.
         let is_to_be_emptied = |one: &Bad| matches!(one.why, Why::Worn | Why::Small);
@@ -358,6 +359,21 @@ fn choose(
         }
     }
     Ok((None, None))
+}
+
+/// Returns the emptiest of a volume's stripes that await compaction, as many as fit together.
+fn emptiest<'a>(budget: &Budget, stripes: impl Iterator<Item = &'a Bad>) -> Vec<&'a Bad> {
+    let mut stripes = Vec::from_iter(stripes.filter(|one| one.why == Why::Reclaimable));
+    stripes.sort_by_key(|one| (one.trade.live << 16) / one.trade.freed);
+    let (mut bytes, mut widths) = (0, Vec::new());
+    let fits = |one: &&Bad| {
+        bytes += one.trade.live;
+        if !widths.contains(&one.width) {
+            widths.push(one.width);
+        }
+        widths.iter().all(|width| budget.fits(*width, bytes))
+    };
+    stripes.into_iter().take_while(fits).collect()
 }
 
 /// Returns small stripes of one volume and of similar length, if there are enough. The merged
