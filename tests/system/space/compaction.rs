@@ -41,8 +41,8 @@ fn full_servers_are_compacted_but_get_no_more_parity() {
 
     // The writer waits for the janitor.
     write_synced(&mount.join("new"), &vec![1; 4 * FILE_BYTES]).expect("there is space again");
-    wait_for("half of the deleted bytes are free", PATIENCE, || {
-        (available_bytes(&mount) as usize > deleted.len() * FILE_BYTES / 2).then_some(())
+    wait_for("the janitor frees as much again", PATIENCE, || {
+        (available_bytes(&mount) as usize > 4 * FILE_BYTES).then_some(())
     });
     assert!(kept.iter().all(|it| fs::read(path(*it)).expect("readable") == content(*it)));
 
