@@ -3,9 +3,13 @@
 //! Space may be about to become free, because removed data is deleted in the background. However,
 //! other clients may take that space immediately, and a program that writes a lot asks for space
 //! many times. All waiting writers therefore share one timeout, which restarts when a stripe is
-//! placed.
+//! placed. It does not run while an absent server may be rebooting, because the leader decides how
+//! long writers wait for that.
 
 use std::time::Duration;
+
+use crate::types::ServerId;
+use crate::types::space::reboot_grace;
 
 /// The longest time to wait for space while space is being freed.
 const FREEING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -18,6 +22,11 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
 pub(crate) struct Full {
     /// When the servers were first and last found to be full.
     since: Option<(Duration, Duration)>,
+    absent: Vec<ServerId>,
+    /// When `absent` last changed.
+    absent_since: Duration,
+    /// The timeout starts no earlier than this.
+    paused_until: Duration,
 }
 
 impl Full {
@@ -32,7 +41,18 @@ impl Full {
         let recent = self.since.filter(|(_, last)| now < *last + FORGOTTEN_AFTER);
         let began = recent.map_or(now, |(began, _)| began);
         self.since = is_freeing.then_some((began, now));
-        is_freeing && now < began.min(waiting) + FREEING_TIMEOUT
+        is_freeing && now < began.min(waiting).max(self.paused_until) + FREEING_TIMEOUT
+    }
+
+    /// Records which servers are absent, and postpones the timeout while they may be rebooting.
+    pub(crate) fn note_absent(&mut self, absent: Vec<ServerId>, now: Duration) {
+        if absent != self.absent {
+            (self.absent, self.absent_since) = (absent, now);
+        }
+        if !self.absent.is_empty() {
+            // An election restarts the leader's grace, so allow for two.
+            self.paused_until = now.min(self.absent_since + 2 * reboot_grace());
+        }
     }
 
     /// Resets the timeout, because a stripe was placed.
@@ -55,6 +75,19 @@ mod tests {
         assert!(!ask(true, 60) && !ask(true, 69), "others take it all");
         assert!(ask(true, 79), "nobody wrote in between");
         assert!(!ask(false, 80) && ask(true, 81));
+    }
+
+    #[test]
+    fn an_absence_postpones_the_timeout_but_not_forever() {
+        for (absent_until, expected) in [(300, 360), (u32::MAX, 1860)] {
+            let mut full = Full::default();
+            let end = (0..5000).find(|second| {
+                let absent = (*second <= absent_until).then_some(ServerId(1));
+                full.note_absent(Vec::from_iter(absent), *second * SECOND);
+                !full.is_worth_waiting(true, Duration::ZERO, *second * SECOND)
+            });
+            assert_eq!(end, Some(expected));
+        }
     }
 
     #[test]

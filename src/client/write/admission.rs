@@ -131,7 +131,12 @@ impl Flusher {
             match self.admit(demand) {
                 Admission::Go(claim) => return Ok(claim),
                 Admission::NoSpace => {
-                    let waiting = *full_since.get_or_insert(self.session.monotonic());
+                    let Some(waiting) = full_since else {
+                        // Asking for space may cost history, so first rule out an outdated credit.
+                        self.session.renew().await;
+                        full_since = Some(self.session.monotonic());
+                        continue;
+                    };
                     let is_freeing = self.placer.is_freeing(volume, waiting).await;
                     // Renew after that query, because the credit may have grown since the last
                     // renewal.

@@ -26,9 +26,10 @@ use crate::crypto::volume::stripe;
 use crate::env::{is_small, sometimes};
 use crate::types::level::SNAPSHOTS_LEVEL;
 use crate::types::limits::STRIPE_BYTES_MAX;
+use crate::types::timing::DOWN_TIMEOUT;
 use crate::types::{
     Codec, Epoch, Errno, PlacementMap, ServerEntry, ServerId, ServerState, ShardIndex, ShardPlace,
-    StripeId, StripePiece, StripeRecord, VolumeId, Width, sealed,
+    StripeId, StripePiece, StripeRecord, VolumeId, Width, scale, sealed,
 };
 use crate::wire::queries::{Answer, Query};
 use crate::wire::shards::{Refusal, ShardId};
@@ -59,6 +60,8 @@ pub(crate) struct Placer {
     space_timeout: Mutex<Full>,
     /// One for each [`Tier`], because a hard disk is no straggler for being slower than an SSD.
     in_flight: [InFlight; 2],
+    /// The stripes that the new one replaces, if it may use the rebuild reserve.
+    compacted: Vec<StripeRecord>,
 }
 
 /// A stripe whose shards are all durable.
@@ -87,7 +90,14 @@ impl Placer {
         avoided: Arc<Avoided>,
     ) -> Self {
         let (full, space_timeout, in_flight) = Default::default();
-        Self { session, shards, avoided, full, space_timeout, in_flight }
+        Self { session, shards, avoided, full, space_timeout, in_flight, compacted: Vec::new() }
+    }
+
+    /// Returns a placer for a janitor's compaction of these stripes. Rather than narrow them, it
+    /// uses the rebuild reserve of full servers, preferably of those that get the space back.
+    pub(crate) fn compacting(&self, compacted: Vec<StripeRecord>) -> Self {
+        let (session, shards) = (Arc::clone(&self.session), Arc::clone(&self.shards));
+        Self { compacted, ..Self::new(session, shards, Arc::clone(&self.avoided)) }
     }
 
     /// Places a stripe for `volume`, trying as many IDs and widths as necessary. Waits while there
@@ -127,7 +137,7 @@ impl Placer {
             if wanted.tier == Tier::Fast && self.choose_fast(wanted, StripeId(0)).is_none() {
                 wanted.tier = Tier::Main;
             }
-            let may_catch_up = self.may_catch_up();
+            let may_catch_up = self.compacted.is_empty() && self.may_catch_up();
             match self.choose(wanted, StripeId(0), &[]) {
                 _ if wanted.tier == Tier::Fast => {}
                 Choice::Place(width, _) if may_catch_up && self.is_cramped(wanted, width) => {
@@ -157,6 +167,12 @@ impl Placer {
                         );
                         complained = true;
                     }
+                    // The absent server may never return, so ask once the leader misses it too.
+                    // Accepted data waits whatever the answer is.
+                    let is_missed = self.session.monotonic() > began + DOWN_TIMEOUT;
+                    if is_missed && self.width_with_space(wanted).is_some() {
+                        self.ask_for_space(volume).await;
+                    }
                     self.wait_for_servers().await;
                     let now = self.session.monotonic();
                     if now >= wanted.asked + FULL_RETRY_INTERVAL {
@@ -179,7 +195,7 @@ impl Placer {
                     self.attempt(wanted, id, width, &servers, payload, pieces).await
             {
                 sometimes!("a stripe is placed");
-                self.space_timeout.lock().found_room();
+                self.found_room();
                 return Ok(placed);
             }
             self.session.ids.mark_garbage(id);
@@ -192,14 +208,29 @@ impl Placer {
     }
 
     /// Returns true if a write that has been `waiting` for space since that time should keep
-    /// waiting, because removed data is still being freed. [`Full`] limits the wait.
+    /// waiting, because removed data is being freed or a server reboots. [`Full`] limits the wait.
     pub(super) async fn is_freeing(&self, volume: VolumeId, waiting: Duration) -> bool {
-        if !self.session.has_level(SNAPSHOTS_LEVEL) {
-            return false;
-        }
+        // The map is from before the question, which waits if the leader reboots too.
+        let map = self.session.placement();
+        let is_freeing = self.ask_for_space(volume).await;
+        let (mut timeout, now) = (self.space_timeout.lock(), self.session.monotonic());
+        timeout.note_absent(placement::absent(&map), now);
+        timeout.is_worth_waiting(is_freeing, waiting, now)
+    }
+
+    fn found_room(&self) {
+        let absent = placement::absent(&self.session.placement());
+        let mut timeout = self.space_timeout.lock();
+        timeout.note_absent(absent, self.session.monotonic());
+        timeout.found_room();
+    }
+
+    /// Tells the leader that a writer lacks space, which may cost history. Returns true if the
+    /// leader expects more space soon.
+    async fn ask_for_space(&self, volume: VolumeId) -> bool {
         let question = Query::Freeing { ino: volume.directory() };
-        let is_freeing = matches!(self.session.query(question).await, Ok(Answer::Freeing(true)));
-        self.space_timeout.lock().is_worth_waiting(is_freeing, waiting, self.session.monotonic())
+        self.session.has_level(SNAPSHOTS_LEVEL)
+            && matches!(self.session.query(question).await, Ok(Answer::Freeing(true)))
     }
 
     /// Returns the codec and payload to store for this content, encrypted if the volume has a key.
@@ -243,11 +274,16 @@ impl Placer {
             placement::choose(&map, volume, &without, id, wanted.length)
         };
         let careful = choose(self.taken_for_full(&map, wanted.length));
+        let narrows = |width: Width| {
+            self.compacted.iter().any(|old| old.width.data.min(volume.width.data) > width.data)
+        };
         match (careful, choose(self.known_full(&map, wanted))) {
-            (Choice::Place(width, servers), Choice::Place(other, _)) if width == other => {
+            (Choice::Place(width, servers), Choice::Place(other, _))
+                if width == other && !narrows(width) =>
+            {
                 Choice::Place(width, servers)
             }
-            (_, place @ Choice::Place(..)) => place,
+            (_, Choice::Place(width, servers)) if !narrows(width) => Choice::Place(width, servers),
             _ => {
                 let refusing = self.full.lock().since(wanted.asked);
                 choose(refusing)
@@ -258,25 +294,32 @@ impl Placer {
     /// Returns true if the full servers may have space again shortly.
     fn may_catch_up(&self) -> bool {
         let map = self.session.placement();
-        let full = placement::full(&map, STRIPE_BYTES_MAX).filter(|id| !map.is_fast(*id)).collect();
+        let stripe_bytes = scale::bytes(STRIPE_BYTES_MAX.into()) as u32;
+        let full = placement::full(&map, stripe_bytes).filter(|id| !map.is_fast(*id)).collect();
         self.full.lock().may_catch_up(full, self.session.monotonic())
     }
 
     /// Returns true if the stripe would be wider if no server were full.
     fn is_cramped(&self, wanted: Wanted, width: Width) -> bool {
+        self.width_with_space(wanted).is_some_and(|wide| wide.data > width.data)
+    }
+
+    /// Returns the width that the stripe would get if no server were full.
+    fn width_with_space(&self, wanted: Wanted) -> Option<Width> {
         let map = self.session.placement();
         let without = Without { avoided: self.avoided.all(&map), full: Vec::new() };
-        map.volume(wanted.volume).is_some_and(|volume| {
-            let roomy = placement::choose(&map, volume, &without, StripeId(0), wanted.length);
-            matches!(roomy, Choice::Place(wide, _) if wide.data > width.data)
-        })
+        let volume = map.volume(wanted.volume)?;
+        let choice = placement::choose(&map, volume, &without, StripeId(0), wanted.length);
+        choice.placed().map(|(width, _)| width)
     }
 
     /// Returns the servers that are full according to the map, or that have refused this particular
     /// stripe.
     fn known_full(&self, map: &PlacementMap, wanted: Wanted) -> Vec<ServerId> {
         let mut full = self.full.lock().since(wanted.asked);
-        full.extend(placement::full(map, wanted.length));
+        let freed = || self.compacted.iter().flat_map(|old| &old.shards);
+        let stays_full = |id: &ServerId| freed().all(|place| place.server != *id);
+        full.extend(placement::full(map, wanted.length).filter(stays_full));
         full
     }
 

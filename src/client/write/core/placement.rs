@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use crate::types::{
     PlacementMap, ServerDuty, ServerEntry, ServerId, StorageClass, StripeId, VolumeEntry, Weight,
-    Width,
+    Width, scale,
 };
 
 const PERMUTATIONS: u64 = 4;
@@ -71,16 +71,25 @@ pub(crate) fn choose(
     }
     // The data has been accepted, so giving up would lose it. A server that has space may return.
     let is_expected = |server: &ServerEntry| {
-        let stays = server.duty != ServerDuty::Drain && server.weight > Weight(0);
         // An absent server cannot be asked, so its last report counts.
         let may_fit = server.takes_data() || server.free_bytes >= u64::from(length);
-        is_for_it(server) && stays && may_fit && has_room(server)
+        is_for_it(server) && stays(server) && may_fit && has_room(server)
     };
     let expected = domains(map, is_expected);
     match volume.stripe_width(expected.len(), length).filter(is_safe) {
         Some(_) => wait(usable.len()),
         None => Choice::Full,
     }
+}
+
+/// Returns the servers that would take new data if they were up and out of maintenance.
+pub(crate) fn absent(map: &PlacementMap) -> Vec<ServerId> {
+    let absent = map.servers.iter().filter(|server| stays(server) && !server.takes_data());
+    absent.map(|server| server.id).collect()
+}
+
+fn stays(server: &ServerEntry) -> bool {
+    server.duty != ServerDuty::Drain && server.weight > Weight(0)
 }
 
 /// Like [`choose`], on fast servers. The stripe is no wider than the main servers allow, so that
@@ -181,7 +190,7 @@ fn group_weight(domains: &BTreeMap<&str, Vec<&ServerEntry>>, group: &[&str]) -> 
 /// Returns the server's free space in MiB, scaled by its configured weight. The result is never 0,
 /// so that a full cluster is still asked and can report that it is full.
 fn weight(server: &ServerEntry) -> u64 {
-    server.weight.of(server.free_bytes >> 20) + 1
+    server.weight.of(server.free_bytes / scale::bytes(1 << 20)) + 1
 }
 
 fn weighted(weights: &[u64], random: u64) -> usize {

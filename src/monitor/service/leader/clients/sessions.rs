@@ -205,13 +205,16 @@ impl Leadership {
     }
 
     /// Returns true if the session cannot commit a recalled file, because too few servers are up
-    /// for the file's volume, or because the volume's key is unavailable.
+    /// or have space for the file's volume, or because the volume's key is unavailable.
     fn cannot_commit(&self, session: SessionId) -> Result<bool, Refusal> {
         let recalled = self.state.lock().sessions.recalled_of(session);
         if recalled.is_empty() {
             return Ok(false);
         }
-        let waiting: Vec<VolumeId> = self.state.lock().servers.volumes_waiting(&[]).collect();
+        let waiting: Vec<VolumeId> = {
+            let (servers, now) = (&self.state.lock().servers, self.clock.monotonic());
+            servers.volumes_waiting(&[]).chain(servers.volumes_awaiting_space(now)).collect()
+        };
         let is_locked = self.lacks_master_key();
         if waiting.is_empty() && !is_locked {
             return Ok(false);
