@@ -17,7 +17,11 @@ use indicatif::ProgressBar;
 
 use crate::codec::buffers::Buffer;
 use crate::codec::galois::has_vectors;
+use crate::env::system::beneath::Dir;
+use crate::host::config::find;
 use crate::host::text::{print, size};
+use crate::tools::admin::forecast::{Forecast, Work};
+use crate::tools::admin::{self, showing};
 
 /// Benchmark large-file, small-file and metadata performance.
 ///
@@ -88,6 +92,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
     fs::create_dir(&bench.dir)
         .with_context(|| format!("{} cannot be written to", arguments.dir.display()))?;
+    bench.forecast().unwrap_or_else(|error| Forecast::failed(&error)).print();
     let measured = bench.measure();
     fs::remove_dir_all(&bench.dir)
         .with_context(|| format!("{} cannot be removed", bench.dir.display()))?;
@@ -98,6 +103,19 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 impl Bench {
+    /// Says how much space the benchmark leaves on OkapiFS, where history may keep every round.
+    fn forecast(&self) -> anyhow::Result<Forecast> {
+        let Some(volume) = showing::volume_of(&Dir::open(&self.dir)?)? else {
+            return Ok(Forecast::default());
+        };
+        let round =
+            u64::from(self.size_mib) * MIB as u64 + 2 * u64::from(self.files) * SMALL as u64;
+        let work = Work::Write(volume, ROUNDS as u64 * round);
+        admin::run(&find::cluster_of(&self.dir, None)?, async |admin| {
+            Ok(Forecast::of(admin, work).await)
+        })
+    }
+
     fn steps(&self) -> Vec<Step> {
         let (mib, files) = (f64::from(self.size_mib), f64::from(self.files));
         let step = |what, unit, amount, work| Step { what, unit, amount, work };

@@ -66,6 +66,7 @@ async fn remove(admin: &Admin, Remove { name, stolen, yes }: &Remove) -> anyhow:
     let fleet = Fleet::of(admin).await?;
     let retirement = Retirement::new(admin, &fleet, &machines::target(&fleet, name, *stolen)?)?;
     let question = retirement.question(*stolen).await?;
+    retirement.forecast().await?.print();
     if !yes {
         consent::confirm(&question)?;
     }

@@ -10,8 +10,9 @@ use crate::host::config::node_dir::NodeDir;
 use crate::host::text::{print, words};
 use crate::node::new_server::Kind;
 use crate::node::{fast_server, moved_disks, new_server, run_server};
-use crate::tools::admin::duties::{self, change};
+use crate::tools::admin::duties;
 use crate::tools::admin::fleet::Fleet;
+use crate::tools::admin::forecast::{Forecast, Work};
 use crate::tools::admin::machines::{self, Intent};
 use crate::tools::admin::{self, Admin, tables};
 use crate::types::{ServerChanges, ServerDuty, ServerState, StorageClass, Weight};
@@ -70,7 +71,8 @@ pub(super) struct Add {
 ///
 /// The server stops accepting new data, and `okapifs status` shows how much is left to move. The
 /// cluster stays in use and keeps its redundancy throughout. The command fails if writes would
-/// block without this server.
+/// block without this server. It says how much space will be left, and the drain pauses before it
+/// fills the other servers.
 #[derive(clap::Args, Debug)]
 pub(super) struct Drain {
     /// The name of a server (see `okapifs server list`), or of a machine to select all its servers.
@@ -260,6 +262,9 @@ fn add(Add { dir, disk, listen, fast }: &Add, cluster: Option<&str>) -> anyhow::
         true => format!("made {}; its agent starts it", dir.of(&name).display()),
         false => format!("made {name}; next: okapifs agent {}", dir.root().display()),
     });
+    if is_started && kind == Kind::Main {
+        new_server::await_arrival(&dir, &name).unwrap_or_else(|it| Forecast::failed(&it)).print();
+    }
     match kind {
         Kind::Main => fast_server::suggest(&dir),
         Kind::Fast => fast_server::warn_of_boot_disk(&dir, &name),
@@ -319,9 +324,22 @@ fn assign(name: &str, duty: ServerDuty, cluster: Option<&str>) -> anyhow::Result
     on(name, duty.into(), cluster, async |admin, names| {
         let told = duties::assign(admin, name, names, duty).await?;
         told.sentences.iter().for_each(print::line);
-        told.warning.iter().for_each(print::note);
+        told.notes.iter().chain(&told.warning).for_each(print::note);
         Ok(())
     })
+}
+
+/// Changes the weight or class of servers, and says how much space that leaves.
+async fn change(
+    admin: &Admin,
+    name: &str,
+    names: &[String],
+    changes: ServerChanges,
+) -> anyhow::Result<()> {
+    let forecast = Forecast::of(admin, Work::Servers(names, changes)).await;
+    duties::change(admin, name, names, changes).await?;
+    forecast.print();
+    Ok(())
 }
 
 fn each(names: &[String], sentence: impl Fn(&str) -> String) {

@@ -12,6 +12,7 @@ use crate::host::config::find;
 use crate::host::config::node_dir::NodeDir;
 use crate::host::text::print;
 use crate::host::text::volume::{bytes, class, days, files};
+use crate::tools::admin::forecast::{Forecast, Work};
 use crate::tools::admin::volumes::Volume;
 use crate::tools::admin::{self, Admin, OutcomeUnknown, block_on, protection};
 use crate::types::level::{ENCRYPTION_LEVEL, RETENTION_LEVEL, SNAPSHOTS_LEVEL};
@@ -163,6 +164,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
                     "nothing to change: pass --history, --protect, --quota, --quota-files, --data, --parity, --min-copies, --class, --encrypt or --new-key"
                 );
             }
+            let forecast = forecast(change, *new_key, directory, cluster)?;
             if change.encrypt {
                 encrypt(
                     &change.path,
@@ -179,6 +181,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
                 ask(&change.path, cluster, &Request::SetVolume { directory, changes })?;
                 explain_lent(&change.path, directory, cluster)?;
             }
+            forecast.print();
             set_history(change, directory, cluster)?;
             protect(change, directory, cluster)?;
             explain_pending(change, directory, cluster)
@@ -190,6 +193,22 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         Command::Delete(arguments) => volume_delete::run(arguments, cluster),
         Command::List { path, json } => list(path.as_deref(), *json, cluster),
     }
+}
+
+/// Estimates the space that is left after the volume's data is rewritten, if it has to be.
+fn forecast(
+    change: &Change,
+    new_key: bool,
+    directory: Ino,
+    cluster: Option<&str>,
+) -> anyhow::Result<Forecast> {
+    if !new_key && change.data.is_none() && change.parity.is_none() && change.class.is_none() {
+        return Ok(Forecast::default());
+    }
+    let work = Work::Rewrite(VolumeId::of(directory), change.changes());
+    admin::run(&find::cluster_of(&change.path, cluster)?, async |admin| {
+        Ok(Forecast::of(admin, work).await)
+    })
 }
 
 /// Creates a volume. If that definitely fails, a directory that was created for it is removed
@@ -310,7 +329,7 @@ fn protect(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow::Re
     let Some(days) = change.protect else { return Ok(()) };
     let (cluster, path) = (find::cluster_of(&change.path, cluster)?, change.path.display());
     admin::run_at(&cluster, RETENTION_LEVEL, async |admin| {
-        let answer = admin.change(Request::Protect { directory, days }).await;
+        let answer = admin::snapshots::request(admin, Request::Protect { directory, days }).await;
         snapshot::warn_of_absent_mounts(
             "the protected snapshot",
             answer.with_context(|| path.to_string())?,

@@ -14,8 +14,10 @@ use crate::host::config::node_dir::make_dir;
 use crate::host::config::{ConfigFile, ServerFile};
 use crate::host::text::print;
 use crate::node::mount::lender::{Lender, LentDir};
+use crate::tools::admin::forecast::{Forecast, Work};
 use crate::tools::admin::{Admin, payload};
 use crate::types::level::LENDING_LEVEL;
+use crate::types::{ServerChanges, ServerDuty};
 use crate::wire::admin::counted;
 use crate::wire::lending::Lending;
 use crate::wire::metadata::{Request, Response};
@@ -79,6 +81,9 @@ pub(crate) async fn drain(cluster: &Cluster, dir: &LentDir) -> anyhow::Result<()
         std::env::current_exe().context("/proc is not mounted")?,
     )?;
     let server = as_server(cluster, dir).await?;
+    let names = [server.client_name().to_owned()];
+    let changes = ServerChanges { duty: Some(ServerDuty::Drain), ..ServerChanges::default() };
+    Forecast::in_cluster(cluster, Work::Servers(&names, changes)).await.print();
     let bar = print::progress(0, "moving shards to other computers");
     let (mut all, mut last, mut stalled) = (0, 0, 0);
     while let Response::ShardsLeft(left) = server.call(&Request::Lending(Lending::End)).await? {

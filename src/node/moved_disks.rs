@@ -15,6 +15,7 @@ use crate::host::config::{AgentFile, ConfigFile, ServerFile, find};
 use crate::host::text::print;
 use crate::tools::admin::agent_link::AgentLink;
 use crate::tools::admin::fleet::Fleet;
+use crate::tools::admin::forecast::{Forecast, Work};
 use crate::tools::admin::{self, Admin, unexpected};
 use crate::types::level::MACHINES_LEVEL;
 use crate::types::{ServerDuty, ServerState};
@@ -78,6 +79,9 @@ async fn move_here(
     let listen = listen.unwrap_or(if was_here { &file.listen } else { port.address() }).to_owned();
     claim(admin, server).await?;
     if let Some(domain) = new_server::known_domain(&fleet, name) {
+        if domain != file.domain {
+            Forecast::of(admin, Work::Arrival { server: name, domain: &domain }).await.print();
+        }
         ServerFile::update(&server.home, |file| file.domain = domain)?;
     }
     server.attach(dir, listen, monitors)?;

@@ -22,6 +22,7 @@ use crate::host::text::print;
 use crate::server::Sharers;
 use crate::tools::admin;
 use crate::tools::admin::fleet::Fleet;
+use crate::tools::admin::forecast::{Forecast, Work};
 use crate::types::level::FAST_LEVEL;
 use crate::wire::registry::FIRST_MACHINE;
 use crate::wire::trust::{Enrolled, Enrolling, server_name};
@@ -29,6 +30,9 @@ use crate::wire::trust::{Enrolled, Enrolling, server_name};
 /// How long a count of [`sharers`] is reused, for each server of the node. Every server counts all
 /// the others, so the cost would otherwise grow with the square of their number.
 const SHARERS_LIFETIME: Duration = Duration::from_millis(200);
+/// How long a command waits for a new server to take data, and how often it looks.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -61,6 +65,23 @@ pub(crate) fn add(
     let fleet = admin::run_at(&find::configured(&dir.client())?, level, Fleet::of)?;
     enroll(dir, Enrolling::Server, name, |enrolled, issued| {
         write(dir, &fleet, enrolled, issued, disk, listen, kind)
+    })
+}
+
+/// Waits until a new server takes data, so that the next command can count on it. Returns the space
+/// that there will be after rebalancing.
+pub(crate) fn await_arrival(dir: &NodeDir, name: &str) -> anyhow::Result<Forecast> {
+    admin::run(&find::configured(&dir.client())?, async |admin| {
+        let since = Instant::now();
+        while since.elapsed() < ARRIVAL_TIMEOUT {
+            let mut servers = admin.status().await?.servers.into_iter();
+            if let Some(new) = servers.find(|it| it.name == name && it.trouble.is_none()) {
+                let work = Work::Arrival { server: name, domain: &new.domain };
+                return Ok(Forecast::of(admin, work).await);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        bail!("{name} takes no data yet; see `okapifs status`")
     })
 }
 

@@ -26,6 +26,12 @@ pub(crate) fn floor(capacity: u64) -> u64 {
     2 * severe_threshold(capacity)
 }
 
+/// Returns true if replacing a disk may reduce the writers' space from `kept` to `left`. A new disk
+/// of the same size leaves about as much as there was before it came, which may be nothing.
+pub(crate) fn suffices_after_replacement(left: u64, kept: u64) -> bool {
+    left >= kept / 4 || kept < scale::bytes(2 * STRIPE_BYTES_MAX as u64)
+}
+
 /// Returns for how long an absent server is assumed to be rebooting.
 pub(crate) fn reboot_grace() -> Duration {
     scale::time(Duration::from_secs(15 * 60))

@@ -12,7 +12,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::wire::admin::counted;
+pub(crate) use crate::wire::admin::sized as bytes;
 
 /// Prints one line of a result. A closed pipe (`okapifs status | head -1`) is not an error.
 pub(crate) fn line(text: impl Display) {
@@ -119,21 +119,6 @@ impl Status {
             *due = now + Self::interval(&self.line);
             if self.line.is_hidden() { note(text) } else { self.line.set_message(text.to_string()) }
         }
-    }
-}
-
-/// Formats a size for people: `1.5 GiB`.
-pub(crate) fn bytes(count: u64) -> String {
-    const UNITS: [&str; 6] = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut unit = 0;
-    let mut scaled = count as f64;
-    while scaled >= 1024.0 && unit + 1 < UNITS.len() {
-        scaled /= 1024.0;
-        unit += 1;
-    }
-    match unit {
-        0 => counted(count, "byte"),
-        _ => format!("{scaled:.1} {}", UNITS[unit]),
     }
 }
 

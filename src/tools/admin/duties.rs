@@ -5,12 +5,15 @@ use std::collections::BTreeSet;
 use anyhow::{Context, bail};
 
 use super::Admin;
+use super::forecast::{Forecast, Work};
 use crate::types::{ServerChanges, ServerDuty, ServerState, Width};
 use crate::wire::admin::{Request, ServerStatus, Status};
 
 pub(crate) struct Assigned {
     /// One sentence per server that describes the effect.
     pub(crate) sentences: Vec<String>,
+    /// The space that a drain leaves, unless `warning` is about that.
+    pub(crate) notes: Vec<String>,
     pub(crate) warning: Option<String>,
 }
 
@@ -22,6 +25,10 @@ pub(crate) async fn assign(
     duty: ServerDuty,
 ) -> anyhow::Result<Assigned> {
     let changes = ServerChanges { duty: Some(duty), ..ServerChanges::default() };
+    let Forecast { notes, mut warnings } = match duty {
+        ServerDuty::Drain => Forecast::of(admin, Work::Servers(names, changes)).await,
+        ServerDuty::Serve | ServerDuty::Maintenance => Forecast::default(),
+    };
     change(admin, name, names, changes).await?;
     let sentence = |name| match duty {
         ServerDuty::Serve => format!("{name} accepts new data again"),
@@ -32,11 +39,11 @@ pub(crate) async fn assign(
             format!("{name} may be stopped; afterwards: okapifs server maintenance {name} --end")
         }
     };
-    let warning = match duty {
-        ServerDuty::Drain => why_draining_waits(&admin.status().await?, names),
-        _ => None,
-    };
-    Ok(Assigned { sentences: names.iter().map(sentence).collect(), warning })
+    if duty == ServerDuty::Drain {
+        warnings.extend(why_draining_waits(&admin.status().await?, names));
+    }
+    let warning = (!warnings.is_empty()).then(|| warnings.join("\n"));
+    Ok(Assigned { sentences: names.iter().map(sentence).collect(), notes, warning })
 }
 
 /// Changes all of these servers or none. The monitors also refuse to give up a server that is

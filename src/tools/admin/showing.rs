@@ -61,7 +61,8 @@ impl Showing {
     }
 }
 
-fn volume_of(dir: &Dir) -> Result<Option<VolumeId>, PathError> {
+/// Returns a directory's volume, or `None` if it is on another filesystem.
+pub(crate) fn volume_of(dir: &Dir) -> Result<Option<VolumeId>, PathError> {
     Ok(dir.number("", "user.okapifs.volume")?.map(VolumeId))
 }
 

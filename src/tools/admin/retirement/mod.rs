@@ -15,6 +15,7 @@ use anyhow::{Context, bail, ensure};
 
 use self::inventory::Inventory;
 use super::fleet::Fleet;
+use super::forecast::{Forecast, Work};
 use super::machines::Target;
 use super::volumes::Volume;
 use super::{Admin, duties, summary, tokens};
@@ -22,7 +23,7 @@ use crate::host::text::print;
 use crate::types::level::MACHINES_LEVEL;
 use crate::types::timing::SESSION_TIMEOUT;
 use crate::types::{MonitorRole, ServerChanges, ServerDuty, ServerState};
-use crate::wire::admin::{MonitorStatus, Request, Response, counted, listed};
+use crate::wire::admin::{LACKS_SPACE, MonitorStatus, Request, Response, counted, listed};
 use crate::wire::machines::{ID_PREFIX, Liveness};
 use crate::wire::mirrors::{self, Mirror};
 use crate::wire::registry::agent_of_machine;
@@ -36,6 +37,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long it waits once the monitors say that the remaining shards have no other place, or no
 /// source.
 const PLACELESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+const DRAIN: ServerChanges =
+    ServerChanges { duty: Some(ServerDuty::Drain), weight: None, class: None };
 
 pub(crate) struct Retirement<'a> {
     admin: &'a Admin,
@@ -81,6 +85,11 @@ impl<'a> Retirement<'a> {
             }
         };
         Ok(format!("this would permanently remove {name} with {}{unsaved}", listed(&items)))
+    }
+
+    /// Says how much space the other machines would have left.
+    pub(crate) async fn forecast(&self) -> anyhow::Result<Forecast> {
+        Ok(Forecast::of(self.admin, Work::Servers(&self.inventory().await?.servers, DRAIN)).await)
     }
 
     /// Moves the machine's data and its monitor away while it still works, if it does.
@@ -246,8 +255,7 @@ impl<'a> Retirement<'a> {
     }
 
     async fn drain(&self, servers: &[String]) -> anyhow::Result<()> {
-        let changes = ServerChanges { duty: Some(ServerDuty::Drain), ..ServerChanges::default() };
-        duties::change(self.admin, &self.name, servers, changes).await
+        duties::change(self.admin, &self.name, servers, DRAIN).await
     }
 
     async fn wait_until_drained(&self) -> anyhow::Result<()> {
@@ -277,6 +285,12 @@ impl<'a> Retirement<'a> {
                 !is_stalled || status.stripes.unreadable < left,
                 "{shards} of {name} cannot be rebuilt while stripes are unreadable: start the servers that are down, or remove the files that `okapifs check` lists; then run this command again"
             );
+            let pause = status.reasons.iter().find(|reason| reason.contains(LACKS_SPACE));
+            if let Some(pause) = pause.filter(|_| is_stalled && is_placeless) {
+                bail!(
+                    "the drain of {name} has paused, because {pause}; then run this command again"
+                );
+            }
             let remedy = match machine.servers.iter().any(|one| one.shards_left != Some(0)) {
                 true => "add a machine (okapifs join)",
                 false => "lend space on another computer (okapifs lend SIZE)",

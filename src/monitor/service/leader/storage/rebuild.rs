@@ -23,7 +23,7 @@ use crate::env::sometimes;
 use crate::monitor::counted::View;
 use crate::monitor::namespace::command::{Action, ShardMove};
 use crate::monitor::namespace::query::{self, Absences, Impaired};
-use crate::monitor::service::leader::state::rebuild::Look;
+use crate::monitor::service::leader::state::rebuild::{Look, Writers};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::types::{Epoch, ServerId, StripeId};
@@ -74,6 +74,9 @@ impl Leadership {
         self.give_up_silent().await?;
         let abandoned = {
             let state = &mut *self.state.lock();
+            let kinds = state.servers.room_kinds();
+            let frees_nothing = kinds.iter().any(|kind| state.servers.frees_nothing(kind.class));
+            state.rebuild.writers = Writers { kinds, frees_nothing };
             state.rebuild.abandon(&state.servers.hosts())
         };
         self.end_moves(abandoned).await?;

@@ -216,7 +216,17 @@ fn writes(snapshot: &Snapshot) -> Vec<Reason> {
     let full = snapshot.volumes.iter().filter(is_full);
     let full = BTreeSet::from_iter(full.map(|volume| (volume.entry.class, &volume.awaited)));
     for (class, awaited) in full {
-        let why = servers_full(class, awaited);
+        let mut why = servers_full(class, awaited);
+        why.extend(stalls::end_of_drain(snapshot).map(|advice| format!(", or {advice}")));
+        let volumes = snapshot.volumes.iter().filter(|volume| volume.entry.class == class);
+        let (full, roomy): (Vec<_>, Vec<_>) = volumes.partition(is_full);
+        if !roomy.is_empty() {
+            let paths = Vec::from_iter(full.iter().map(|volume| volume.path.as_str()));
+            why = format!(
+                "{why}; this affects only {}, whose parity you could lower",
+                listed(&paths)
+            );
+        }
         reasons.push(Reason::new(severity(class), SERVERS_FULL, why).about(class.name()));
     }
     let mut less_safe: BTreeMap<(StorageClass, u8), Vec<String>> = BTreeMap::new();

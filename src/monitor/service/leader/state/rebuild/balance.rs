@@ -14,9 +14,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::ROOM_KEPT;
 use crate::monitor::service::leader::state::servers::Host;
-use crate::types::{ServerId, Weight};
+use crate::types::space::share;
+use crate::types::{ServerId, Weight, scale};
 use crate::wire::servers::Usage;
 
 /// The fill level of a completely full server.
@@ -27,6 +27,8 @@ const UNEVEN: u64 = PARTS / 10;
 const NEAR: u64 = PARTS / 50;
 /// How long rebalancing pauses after a round in which nothing could be moved.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+/// How long a round lasts at most while other work waits for space.
+const TURN: Duration = Duration::from_secs(5 * 60);
 
 /// The state of rebalancing, which proceeds in rounds. Times are the leader's monotonic clock.
 #[derive(Debug, Default)]
@@ -38,6 +40,7 @@ pub(crate) struct Balance {
     is_unfinished: bool,
     /// Whether something was moved in this round.
     has_moved: bool,
+    round_began: Duration,
     stuck_until: Duration,
 }
 
@@ -65,7 +68,7 @@ impl Balance {
         let is_uneven = self.spread() > if self.is_unfinished { NEAR } else { UNEVEN };
         self.is_on = is_uneven && now >= self.stuck_until;
         self.is_unfinished = self.is_on || self.is_unfinished && is_uneven;
-        self.has_moved = false;
+        (self.has_moved, self.round_began) = (false, now);
         self.is_on
     }
 
@@ -75,11 +78,16 @@ impl Balance {
         (self.is_on, self.stuck_until) = (false, Duration::ZERO);
     }
 
+    /// Returns true if work that waits for space should try again before this round goes on.
+    pub(crate) fn has_had_its_turn(&self, now: Duration) -> bool {
+        self.has_moved && now >= self.round_began + scale::time(TURN)
+    }
+
     /// Ends a round that has visited every stripe.
     pub(crate) fn end(&mut self, now: Duration) {
         if !self.has_moved {
             (self.is_on, self.is_unfinished, self.stuck_until) =
-                (false, false, now + STUCK_TIMEOUT);
+                (false, false, now + scale::time(STUCK_TIMEOUT));
         }
     }
 
@@ -112,15 +120,13 @@ impl Balance {
         bytes: u64,
         may_have: impl Fn(ServerId) -> bool,
     ) -> Option<ServerId> {
-        let others = self.servers.iter().filter(|(id, _)| **id != from && may_have(**id));
-        let others = others.map(|(id, level)| (*id, level.with(level.usage.used_bytes + bytes)));
-        let has_room = |(_, level): &(ServerId, Level)| level.usage.room_bytes() >= ROOM_KEPT;
-        let (to, filled) = others.filter(has_room).min_by_key(|(_, level)| level.parts())?;
         let before = self.servers.get(&from)?;
         let left = before.with(before.usage.used_bytes.saturating_sub(bytes));
-        if filled.parts() + NEAR > left.parts() {
-            return None;
-        }
+        let all = self.servers.iter();
+        let all = all.map(|(id, level)| (*id, level.with(level.usage.used_bytes + bytes)));
+        let mut emptier = Vec::from_iter(all.filter(|(_, it)| it.parts() + NEAR <= left.parts()));
+        emptier.sort_by_key(|(_, level)| level.parts());
+        let (to, filled) = emptier.into_iter().find(|(id, _)| may_have(*id))?;
         self.servers.extend([(from, left), (to, filled)]);
         self.has_moved = true;
         Some(to)
@@ -173,12 +179,6 @@ impl Level {
     fn parts(&self) -> u64 {
         share(PARTS, self.usage.used_bytes, self.due_bytes())
     }
-}
-
-/// Returns `whole * part / of`, without overflow.
-fn share(whole: u64, part: u64, of: u64) -> u64 {
-    let share = u128::from(whole) * u128::from(part) / u128::from(of.max(1));
-    u64::try_from(share).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::placeless::Tally;
 use crate::monitor::service::leader::state::servers::Host;
 use crate::types::ServerId;
 
@@ -31,9 +32,9 @@ pub(crate) struct Crowds {
     /// When the next scan is due even if no domain changes. `None` if the last scan found nothing.
     next: Option<Duration>,
     found: u64,
-    placeless: u64,
-    /// The number of shards for which the last complete scan found no destination.
-    placeless_before: u64,
+    placeless: Tally,
+    /// The shards for which the last complete scan found no destination.
+    placeless_before: Tally,
 }
 
 impl Crowds {
@@ -46,7 +47,7 @@ impl Crowds {
         }
         // The scan stays due until it ends, because urgent work may interrupt it.
         (self.domains, self.begun, self.next) = (Arc::new(domains), now, Some(now));
-        (self.found, self.placeless) = (0, 0);
+        (self.found, self.placeless) = (0, Tally::default());
         true
     }
 
@@ -56,25 +57,22 @@ impl Crowds {
     }
 
     /// Counts shards that must move, because their domain has another shard of the same stripe.
-    pub(crate) fn found(&mut self, shards: usize) {
+    /// Those in `placeless` have no server to move to.
+    pub(super) fn found(&mut self, shards: usize, placeless: &Tally) {
         self.found += shards as u64;
-    }
-
-    /// Records that one of the crowded shards has no server to move to.
-    pub(crate) fn mark_placeless(&mut self) {
-        self.placeless += 1;
+        self.placeless.add(placeless);
     }
 
     /// Ends a scan that has visited every stripe.
     pub(crate) fn end(&mut self, now: Duration) {
         let pause = (PAUSES * now.saturating_sub(self.begun)).min(PAUSE_MAX);
         self.next = (self.found > 0).then_some(now + pause);
-        self.placeless_before = self.placeless;
+        self.placeless_before = self.placeless.clone();
     }
 
-    /// Returns the number of crowded shards that have no destination.
-    pub(crate) fn placeless(&self) -> u64 {
-        self.placeless.max(self.placeless_before)
+    /// Returns the crowded shards that have no destination.
+    pub(super) fn placeless(&self) -> &Tally {
+        self.placeless.or_larger(&self.placeless_before)
     }
 
     /// Returns true if the latest scan found crowded shards.
@@ -84,6 +82,6 @@ impl Crowds {
 
     /// Returns true if no crowded shard is left that could be moved.
     pub(crate) fn is_calm(&self) -> bool {
-        self.found == self.placeless
+        self.found == self.placeless.shards
     }
 }

@@ -14,12 +14,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{BYTES_EACH, LOOKED_AT_MAX, ORDERS_EACH, ROOM_KEPT};
+use super::budget::{Budget, Demand};
+use super::{BYTES_EACH, LOOKED_AT_MAX, ORDERS_EACH, room_kept};
 use crate::env::is_small;
 use crate::monitor::namespace::query::Walk;
 use crate::monitor::service::leader::state::servers::Host;
 use crate::types::limits::BLOCK;
-use crate::types::{ServerId, StripeId, StripeRecord};
+use crate::types::{ServerId, StripeId, StripeRecord, scale};
 use crate::wire::servers::Usage;
 use crate::wire::shards::ShardId;
 
@@ -102,11 +103,13 @@ impl Descent {
     pub(super) fn next(
         &mut self,
         hosts: &[Host],
+        budget: &Budget<'_>,
         revision: u64,
         now: Duration,
         is_ordered: impl Fn(ShardId) -> bool,
     ) -> Option<Search> {
-        let with_space = hosts.iter().filter(|host| room_bytes(host) > 0).map(|host| host.entry.id);
+        let demand = Demand { from: Some(*self.servers.keys().next()?), bytes: room_kept() };
+        let with_space = destinations(hosts, budget, demand).map(|host| host.entry.id);
         let destinations = (revision, with_space.collect());
         if std::mem::replace(&mut self.destinations, destinations) != self.destinations {
             self.servers.values_mut().for_each(|fast| fast.pause = Default::default());
@@ -161,7 +164,7 @@ impl Descent {
             let Usage { used_bytes, capacity_bytes } = fast.space.reported;
             let growth = capacity_bytes.min(fast.packs.reported.capacity_bytes) / 50;
             fast.pause = (
-                now + if fast.is_stuck { STUCK_TIMEOUT } else { RETRY_DELAY },
+                now + if fast.is_stuck { scale::time(STUCK_TIMEOUT) } else { RETRY_DELAY },
                 used_bytes + growth,
             );
         }
@@ -193,7 +196,7 @@ impl Fast {
         let ordered = || self.leaving.values().filter(|leaving| leaving.copied.is_none());
         let found_max = ORDERS_EACH.saturating_sub(ordered().count());
         let is_busy = found_max == 0
-            || ordered().map(|leaving| leaving.bytes).sum::<u64>() >= BYTES_EACH
+            || ordered().map(|leaving| leaving.bytes).sum::<u64>() >= scale::bytes(BYTES_EACH)
             || self.leaving.len() >= LEAVING_MAX;
         let is_paused = now < self.pause.0 && usage.used_bytes <= self.pause.1;
         let walk =
@@ -219,10 +222,18 @@ impl Gauge {
     }
 }
 
-/// Returns how many bytes may move down to a server. Its reserve for rebuilding stays free.
-pub(super) fn room_bytes(host: &Host) -> u64 {
-    let is_open = host.takes_data && host.entry.is_for_data() && host.entry.class.is_main();
-    if is_open { host.usage.room_bytes().saturating_sub(ROOM_KEPT) } else { 0 }
+/// Returns the main servers that have space for a shard from a fast server.
+pub(super) fn destinations<'a>(
+    hosts: &'a [Host],
+    budget: &Budget<'_>,
+    demand: Demand,
+) -> impl Iterator<Item = &'a Host> {
+    hosts.iter().filter(move |Host { entry, takes_data, .. }| {
+        *takes_data
+            && entry.is_for_data()
+            && entry.class.is_main()
+            && budget.allows(demand, entry.id)
+    })
 }
 
 /// Estimates the space of one shard. Only a stripe of many files has a head of several blocks.

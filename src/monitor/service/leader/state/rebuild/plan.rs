@@ -20,7 +20,8 @@
 //! else to do and all servers are up. It uses only a small share of the orders, so that it does not
 //! delay the rebuild after a new loss.
 //!
-//! Shards move down from fast servers beside the passes ([`descent`]).
+//! Shards move down from fast servers beside the passes ([`descent`]). Every order must fit into
+//! the [`Budget`]. Shards that wait for space do not hold up rebalancing, which may make that space.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -29,15 +30,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::balance::Balance;
+use super::budget::{Budget, Demand, Writers};
 use super::crowds::{Crowds, Domains};
 use super::descent::{self, Descent, Search};
+use super::placeless::{Placeless, Shortfall, Tally};
 use super::stalls::{Stall, Stalls};
-use super::{BYTES_EACH, LOOKED_AT_MAX, ORDERS_EACH, has_space_to_rebuild};
+use super::{BYTES_EACH, LOOKED_AT_MAX, ORDERS_EACH};
 use crate::monitor::namespace::command::ShardMove;
 use crate::monitor::namespace::query::{Absences, Impaired, Walk};
 use crate::monitor::service::leader::state::servers::Host;
-use crate::types::timing::HEARTBEAT_INTERVAL;
-use crate::types::{ServerEntry, ServerId, ServerState, StripeId, StripeRecord};
+use crate::types::{ServerId, ServerState, StorageClass, StripeId, StripeRecord, scale};
 use crate::wire::admin::BalanceStatus;
 use crate::wire::servers::Restore;
 use crate::wire::shards::ShardId;
@@ -59,6 +61,8 @@ const DAMAGED_RETRY_DELAY: Duration = Duration::from_secs(10);
 const DAMAGED_RETRY_DELAY_MAX: Duration = Duration::from_secs(640);
 /// The pause after a pass that found nothing to do, unless something changes.
 const PASS_INTERVAL: Duration = Duration::from_secs(30);
+/// The time within which rebalancing usually begins after a server has arrived.
+const BALANCE_DELAY: Duration = Duration::from_secs(5);
 /// The period over which throughput is measured.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 
@@ -73,6 +77,12 @@ pub(crate) struct Plan {
     damaged: BTreeMap<ShardId, (Duration, Duration)>,
     /// The servers that must delete an earlier copy of a shard that the latest search has found.
     stale: BTreeSet<(ShardId, ServerId)>,
+    pub(crate) writers: Writers,
+    /// When a shard of each class was last rebuilt, drained or rebalanced.
+    advanced: BTreeMap<StorageClass, Duration>,
+    /// The number of servers that took data when the pass began, and when that last grew.
+    takers: Option<usize>,
+    grown: Option<Duration>,
     stalls: Stalls,
     pass: Pass,
     /// The missing servers and shards at the start of the pass. `losses` is their revision.
@@ -82,28 +92,13 @@ pub(crate) struct Plan {
     crowds: Crowds,
     /// Counts of the lost shards that no server can take.
     placeless: Placeless,
-    /// True while this pass has found no lost shard.
+    /// True while this pass has found no shard to rebuild, except those that wait for space.
     is_calm: bool,
     balance: Balance,
     pub(crate) descent: Descent,
     /// The totals of rebuilt shards. `evened` has the totals of rebalanced shards.
     healed: Done,
     evened: Done,
-}
-
-/// Counts of shards without a destination. They must not be added up: `all` includes `urgent`.
-#[derive(Debug, Default)]
-struct Placeless {
-    urgent: u64,
-    all: u64,
-    /// The value of `all` after the last complete pass.
-    before: u64,
-}
-
-impl Placeless {
-    fn count(&self) -> u64 {
-        self.urgent.max(self.all).max(self.before)
-    }
 }
 
 /// An order for a server to rebuild a shard.
@@ -113,7 +108,8 @@ struct Order {
     /// True if the stripe's record must name a different server afterwards.
     is_move: bool,
     purpose: Purpose,
-    bytes: u64,
+    class: StorageClass,
+    demand: Demand,
     restore: Restore,
 }
 
@@ -192,6 +188,7 @@ enum Purpose {
 struct Done {
     shards: u64,
     bytes: u64,
+    last: Option<Duration>,
     lately: VecDeque<(Duration, u64)>,
 }
 
@@ -243,16 +240,21 @@ impl Plan {
             if self.losses != Some(losses) {
                 self.balance.interrupt();
             }
+            let takers = hosts.iter().filter(|host| host.takes_data).count();
+            if self.takers.replace(takers).is_some_and(|before| takers > before) {
+                self.grown = Some(now);
+            }
             self.turns.begin();
             self.losses = Some(losses);
             self.absences = Arc::new(absences());
             self.pass = Pass::Urgent(StripeId(0));
-            (self.placeless.urgent, self.placeless.all, self.is_calm) = (0, 0, true);
+            (self.placeless.urgent, self.placeless.all) = Default::default();
+            self.is_calm = true;
             self.failed.retain(|_, until| now < *until);
             self.damaged.retain(|_, (until, _)| now < *until + DAMAGED_RETRY_DELAY_MAX);
         }
         let room = self.room(hosts);
-        if room == 0 {
+        if room == 0 || is_usage_unknown(hosts) && !matches!(self.pass, Pass::Urgent(_)) {
             return None;
         }
         let found_max = room.min(FOUND_MAX);
@@ -305,12 +307,8 @@ impl Plan {
         impaired.retain(|stripe| !stripe.wanted.is_empty());
         let urgent = matches!(look, Look::For(Walk { urgent: true, .. }, _));
         let evens_out = matches!(self.pass, Pass::Uneven(_));
-        match self.pass {
-            Pass::Crowded(_) => {
-                self.crowds.found(impaired.iter().map(|stripe| stripe.wanted.len()).sum());
-            }
-            _ => self.is_calm &= evens_out || impaired.is_empty(),
-        }
+        let found: usize = impaired.iter().map(|stripe| stripe.wanted.len()).sum();
+        let (mut budget, mut placeless) = (self.budget(hosts, now), Tally::default());
         let mut moves = Vec::new();
         for mut stripe in impaired {
             let mut wanted = std::mem::take(&mut stripe.wanted);
@@ -329,11 +327,34 @@ impl Plan {
                 });
             }
             for shard in wanted {
-                moves.extend(match evens_out {
-                    true => self.even_out(&stripe, shard, hosts),
-                    false => self.heal(&stripe, shard, urgent, hosts, now),
-                });
+                let demand = self.demand(&stripe, shard, hosts, now);
+                let fits = |to| budget.allows(demand, to);
+                let (purpose, to) = match evens_out {
+                    true => (Purpose::Balance, self.even_out(&stripe, shard, hosts, fits)),
+                    false => (Purpose::Healing, self.place(&stripe, shard, hosts, fits)),
+                };
+                if let Some(to) = to {
+                    budget.spend(demand, to);
+                    moves.extend(self.order(&stripe, shard, (demand, to), purpose, urgent));
+                } else if !evens_out {
+                    let servers = self.candidates(&stripe, shard, hosts);
+                    let servers = BTreeSet::from_iter(servers.iter().map(|host| host.entry.id));
+                    match servers.iter().find(|server| fits(**server)) {
+                        Some(server) => self.stalls.note(*server, Stall::StaleCopy, now),
+                        None => placeless.add(&Tally::of_shard(demand.bytes, servers)),
+                    }
+                }
             }
+        }
+        match self.pass {
+            Pass::Crowded(_) => self.crowds.found(found, &placeless),
+            Pass::Urgent(_) | Pass::Rest(_) => {
+                self.is_calm &= found as u64 == placeless.shortfall.shards;
+                let tally =
+                    if urgent { &mut self.placeless.urgent } else { &mut self.placeless.all };
+                tally.add(&placeless);
+            }
+            Pass::Uneven(_) | Pass::Over { .. } => {}
         }
         self.advance(rest, hosts, now);
         moves
@@ -346,7 +367,7 @@ impl Plan {
             (Pass::Rest(_), rest) => match self.turns.step(rest) {
                 Some(from) => {
                     if from == StripeId(0) {
-                        self.placeless.all = 0;
+                        self.placeless.all = Tally::default();
                     }
                     Pass::Rest(from)
                 }
@@ -356,6 +377,11 @@ impl Plan {
             (Pass::Crowded(_), None) => {
                 self.crowds.end(now);
                 return self.end(hosts, now);
+            }
+            (Pass::Uneven(_), Some(_))
+                if self.shortfall().shards > 0 && self.balance.has_had_its_turn(now) =>
+            {
+                Pass::Over { next: now }
             }
             (Pass::Uneven(_), Some(rest)) => Pass::Uneven(rest),
             (Pass::Uneven(_), None) => {
@@ -373,11 +399,11 @@ impl Plan {
 
     /// Ends the search for degraded stripes, and begins rebalancing if that is due.
     fn end(&mut self, hosts: &[Host], now: Duration) {
-        self.placeless.before = self.placeless.all;
+        self.placeless.before = self.placeless.all.clone();
         let is_expected = |host: &Host| {
             host.entry.class.is_main() && !self.absences.leaving.contains(&host.entry.id)
         };
-        let is_up = |host: &Host| host.entry.state == ServerState::Up && !host.is_assumed_up;
+        let is_up = |host: &Host| host.entry.state == ServerState::Up;
         let is_calm = self.is_calm
             && self.crowds.is_calm()
             && self.orders.values().all(|order| order.purpose == Purpose::Descent)
@@ -391,43 +417,30 @@ impl Plan {
             return;
         }
         // Schedule another pass: orders may fail, and shards without a destination may get one.
-        let awaits_heartbeat = hosts.iter().any(|host| host.is_assumed_up);
-        let pause = if awaits_heartbeat { HEARTBEAT_INTERVAL } else { PASS_INTERVAL };
-        self.pass = Pass::Over { next: now + pause };
+        self.pass = Pass::Over { next: now + PASS_INTERVAL };
     }
 
-    /// Orders the rebuild of a shard that is missing or must leave its server. Returns the move, if
-    /// the shard changes servers.
-    fn heal(
-        &mut self,
-        impaired: &Impaired,
-        shard: ShardId,
-        urgent: bool,
-        hosts: &[Host],
-        now: Duration,
-    ) -> Option<ShardMove> {
-        let Some(to) = self.place(impaired, shard, hosts, &self.stale) else {
-            if let Some(server) = self.place(impaired, shard, hosts, &BTreeSet::new()) {
-                self.stalls.note(server, Stall::StaleCopy, now);
-                return None;
-            }
-            match self.pass {
-                Pass::Crowded(_) => self.crowds.mark_placeless(),
-                Pass::Urgent(_) => self.placeless.urgent += 1,
-                _ => self.placeless.all += 1,
-            }
-            return None;
-        };
-        self.order(impaired, shard, to, Purpose::Healing, urgent)
+    fn budget<'a>(&self, hosts: &'a [Host], now: Duration) -> Budget<'a> {
+        let pending = self.orders.values().map(|order| (order.demand, order.to));
+        Budget::new(hosts, &self.writers, pending, now)
     }
 
-    /// Orders a shard to move off an overfull server, if there is a better one. Returns the move.
+    fn demand(&self, impaired: &Impaired, shard: ShardId, hosts: &[Host], now: Duration) -> Demand {
+        let from = server_of(&impaired.stripe, shard);
+        let is_lost = self.absences.lost.contains(&(shard, from))
+            || hosts.iter().any(|host| host.entry.id == from && host.is_lost(now));
+        let bytes = impaired.stripe.width.shard_bytes(impaired.stripe.length).into();
+        Demand { from: (!is_lost).then_some(from), bytes }
+    }
+
+    /// Chooses an emptier server for a shard on an overfull one, if there is any.
     fn even_out(
         &mut self,
         impaired: &Impaired,
         shard: ShardId,
         hosts: &[Host],
-    ) -> Option<ShardMove> {
+        fits: impl Fn(ServerId) -> bool,
+    ) -> Option<ServerId> {
         let stripe = &impaired.stripe;
         let taken = self.taken_domains(stripe, shard, hosts);
         let may_have = |server| {
@@ -437,8 +450,7 @@ impl Plan {
             })
         };
         let bytes = stripe.width.shard_bytes(stripe.length).into();
-        let to = self.balance.move_on(server_of(stripe, shard), bytes, may_have)?;
-        self.order(impaired, shard, to, Purpose::Balance, false)
+        self.balance.move_on(server_of(stripe, shard), bytes, |to| may_have(to) && fits(to))
     }
 
     /// Returns the search for shards that should move down now. Only urgent rebuilds come first.
@@ -448,10 +460,15 @@ impl Plan {
         losses: u64,
         now: Duration,
     ) -> Option<Search> {
-        if self.orders.values().any(|order| order.restore.urgent) {
+        let has_fast = hosts.iter().any(|host| host.entry.is_fast());
+        if !has_fast
+            || is_usage_unknown(hosts)
+            || self.orders.values().any(|order| order.restore.urgent)
+        {
             return None;
         }
-        self.descent.next(hosts, losses, now, |shard| self.orders.contains_key(&shard))
+        let budget = self.budget(hosts, now);
+        self.descent.next(hosts, &budget, losses, now, |shard| self.orders.contains_key(&shard))
     }
 
     /// Like [`Self::found`], for that search. A shard stays in its machine if it can.
@@ -462,14 +479,10 @@ impl Plan {
         hosts: &[Host],
         now: Duration,
     ) -> Vec<ShardMove> {
-        let room = |host: &Host| {
-            descent::room_bytes(host)
-                .saturating_sub(self.ordered(|order| order.to == host.entry.id).1)
-        };
-        let mut rooms = Vec::from_iter(hosts.iter().map(|host| (&host.entry, room(host))));
+        let mut budget = self.budget(hosts, now);
         let (mut moves, home) = (Vec::new(), domain_of(from, hosts));
         for impaired @ Impaired { stripe, class, wanted, .. } in &found {
-            let (shard, bytes) = (wanted[0], u64::from(stripe.width.shard_bytes(stripe.length)));
+            let (shard, demand) = (wanted[0], self.demand(impaired, wanted[0], hosts, now));
             // A failed move leaves a copy to delete, and the next walk finds the shard again.
             let must_wait = self.orders.contains_key(&shard)
                 || self.failed.get(&shard).is_some_and(|until| now < *until)
@@ -478,16 +491,24 @@ impl Plan {
                 continue;
             }
             let taken = self.taken_domains(stripe, shard, hosts);
-            let free = rooms.iter_mut().filter(|(to, room)| {
-                *room >= bytes && class.takes(to.class) && !taken.contains(&to.domain.as_str())
-            });
-            match free
-                .max_by_key(|(to, room)| (Some(to.domain.as_str()) == home, to.weight.of(*room)))
-            {
-                Some((to, room)) => {
-                    *room -= bytes;
+            let best = descent::destinations(hosts, &budget, demand)
+                .map(|host| &host.entry)
+                .filter(|to| class.takes(to.class) && !taken.contains(&to.domain.as_str()))
+                .max_by_key(|to| {
+                    let room = budget.usage(to.id).room_bytes();
+                    (Some(to.domain.as_str()) == home, to.weight.of(room))
+                });
+            match best.map(|to| to.id) {
+                Some(to) => {
+                    budget.spend(demand, to);
                     self.descent.ordered(from, shard, stripe);
-                    moves.extend(self.order(impaired, shard, to.id, Purpose::Descent, false));
+                    moves.extend(self.order(
+                        impaired,
+                        shard,
+                        (demand, to),
+                        Purpose::Descent,
+                        false,
+                    ));
                 }
                 None => self.descent.mark_stuck(from),
             }
@@ -500,7 +521,7 @@ impl Plan {
         &mut self,
         impaired: &Impaired,
         shard: ShardId,
-        to: ServerId,
+        (demand, to): (Demand, ServerId),
         purpose: Purpose,
         urgent: bool,
     ) -> Option<ShardMove> {
@@ -515,55 +536,68 @@ impl Plan {
             stripe: stripe.clone(),
         };
         let is_move = server_of(stripe, shard) != to;
-        let bytes = stripe.width.shard_bytes(stripe.length).into();
-        self.orders.insert(shard, Order { to, is_move, purpose, bytes, restore });
+        let class = impaired.class;
+        self.orders.insert(shard, Order { to, is_move, purpose, class, demand, restore });
         is_move.then_some(ShardMove { shard, to })
     }
 
-    /// Chooses the server on which to rebuild a shard.
+    /// Chooses the server on which to rebuild a shard, among the candidates on which it `fits`.
     ///
-    /// The shard stays on its server if that is healthy and not fast. Otherwise it goes to a
-    /// healthy server of the volume's class, in a domain without another shard of the stripe.
-    /// Servers with more free space are chosen more often. As a last resort, a lost shard stays on
-    /// its server even if that is fast, or another shard is in the same domain.
+    /// The shard stays on its server if it belongs there, or as a last resort. Among the other
+    /// servers, those with more free space are chosen more often.
     fn place(
         &self,
         impaired: &Impaired,
         shard: ShardId,
         hosts: &[Host],
-        avoided: &BTreeSet<(ShardId, ServerId)>,
+        fits: impl Fn(ServerId) -> bool,
     ) -> Option<ServerId> {
-        let Impaired { stripe, class, .. } = impaired;
-        let before = server_of(stripe, shard);
-        let is_crowded = self.is_crowded(stripe, shard, hosts);
-        let is_well = |host: &&Host| host.takes_data && has_space_to_rebuild(host.usage);
-        let can_stay = !self.absences.leaving.contains(&before)
-            && hosts.iter().filter(is_well).any(|host| host.entry.id == before);
-        let is_fast = hosts.iter().any(|host| host.entry.id == before && host.entry.is_fast());
-        if can_stay && !is_crowded && !is_fast {
+        let before = server_of(&impaired.stripe, shard);
+        let mut free = self.candidates(impaired, shard, hosts);
+        free.retain(|host| fits(host.entry.id));
+        let can_stay = free.iter().any(|host| host.entry.id == before);
+        if can_stay && self.belongs(&impaired.stripe, shard, hosts) {
             return Some(before);
         }
-        let taken = self.taken_domains(stripe, shard, hosts);
-        let is_free = |host: &&Host| {
-            let ServerEntry { id, domain, .. } = &host.entry;
-            *id != before
-                && !avoided.contains(&(shard, *id))
-                && class.takes(host.entry.class)
-                && !taken.contains(&domain.as_str())
+        free.retain(|it| it.entry.id != before && !self.stale.contains(&(shard, it.entry.id)));
+        let weight = |host: &Host| {
+            host.entry.weight.of(host.usage.free_bytes() / scale::bytes(1 << 20)).max(1)
         };
-        let free: Vec<&Host> = hosts.iter().filter(is_well).filter(is_free).collect();
-        let sum: u64 =
-            free.iter().map(|host| host.entry.weight.of(host.usage.free_bytes() >> 20)).sum();
-        let mut at = hash(shard) % sum.max(1);
+        let mut at = hash(shard) % free.iter().map(|host| weight(host)).sum::<u64>().max(1);
         let chosen = free.iter().find(|host| {
-            let weight = host.entry.weight.of(host.usage.free_bytes() >> 20);
-            let is_it = at < weight;
-            at = at.saturating_sub(weight);
+            let is_it = at < weight(host);
+            at = at.saturating_sub(weight(host));
             is_it
         });
-        let is_lost =
-            impaired.missing.contains(&shard) || self.absences.lost.contains(&(shard, before));
-        chosen.map(|host| host.entry.id).or((can_stay && is_lost).then_some(before))
+        chosen.map(|host| host.entry.id).or(can_stay.then_some(before))
+    }
+
+    /// Returns the healthy servers that may have a shard, whether or not they have space. They are
+    /// of the volume's class, and in a domain without another shard of the stripe. The shard's own
+    /// server is among them if the shard belongs there or is missing.
+    fn candidates<'a>(
+        &self,
+        impaired: &Impaired,
+        shard: ShardId,
+        hosts: &'a [Host],
+    ) -> Vec<&'a Host> {
+        let Impaired { stripe, class, missing, .. } = impaired;
+        let (before, taken) = (server_of(stripe, shard), self.taken_domains(stripe, shard, hosts));
+        let is_missing = missing.contains(&shard) || self.absences.lost.contains(&(shard, before));
+        let may_stay = !self.absences.leaving.contains(&before)
+            && (is_missing || self.belongs(stripe, shard, hosts));
+        let may_have = |Host { entry, .. }: &Host| {
+            let is_free = class.takes(entry.class) && !taken.contains(&entry.domain.as_str());
+            if entry.id == before { may_stay } else { is_free && entry.is_for_data() }
+        };
+        hosts.iter().filter(|host| host.takes_data && may_have(host)).collect()
+    }
+
+    /// Returns true unless a shard's server is fast, or shares its domain with an earlier shard.
+    fn belongs(&self, stripe: &StripeRecord, shard: ShardId, hosts: &[Host]) -> bool {
+        let is_fast =
+            |host: &Host| host.entry.id == server_of(stripe, shard) && host.entry.is_fast();
+        !hosts.iter().any(is_fast) && !self.is_crowded(stripe, shard, hosts)
     }
 
     /// Returns true if a shard of the stripe with a lower index is in the same domain.
@@ -644,11 +678,19 @@ impl Plan {
         for shard in shards {
             if let Some(order) = self.orders.get(shard).filter(|order| order.to == server) {
                 match order.purpose {
-                    Purpose::Healing => self.healed.note(order.bytes, now),
-                    Purpose::Balance => self.evened.note(order.bytes, now),
+                    Purpose::Healing => {
+                        self.healed.note(order.demand.bytes, now);
+                        if matches!(self.pass, Pass::Urgent(_) | Pass::Rest(_)) {
+                            self.placeless.before = Tally::default();
+                        }
+                    }
+                    Purpose::Balance => self.evened.note(order.demand.bytes, now),
                     Purpose::Descent => {
                         self.descent.copied(server_of(&order.restore.stripe, *shard), *shard, now);
                     }
+                }
+                if order.purpose != Purpose::Descent {
+                    self.advanced.insert(order.class, now);
                 }
                 self.stalls.clear(server);
                 if order.is_move {
@@ -662,7 +704,11 @@ impl Plan {
 
     /// Returns the total size of the given shards that have an order.
     pub(crate) fn bytes_ordered(&self, shards: &[ShardId]) -> u64 {
-        shards.iter().filter_map(|shard| self.orders.get(shard)).map(|order| order.bytes).sum()
+        shards
+            .iter()
+            .filter_map(|shard| self.orders.get(shard))
+            .map(|order| order.demand.bytes)
+            .sum()
     }
 
     /// Records that a server failed to rebuild these shards. Returns the ones whose moves must be
@@ -707,15 +753,42 @@ impl Plan {
 
     fn ordered(&self, counts: impl Fn(&Order) -> bool) -> (u64, u64) {
         let orders = self.orders.values().filter(|order| counts(order));
-        orders.fold((0, 0), |(count, bytes), order| (count + 1, bytes + order.bytes))
+        orders.fold((0, 0), |(count, bytes), order| (count + 1, bytes + order.demand.bytes))
     }
 
     pub(crate) fn progress(&mut self, now: Duration) -> Progress {
         Progress {
             shards_done: self.healed.shards,
-            shards_without_place: self.placeless.count() + self.crowds.placeless(),
+            shards_without_place: self.all_placeless().shards,
             bytes_per_second: self.healed.pace(now),
         }
+    }
+
+    fn all_placeless(&self) -> Tally {
+        let mut tally = self.placeless.tally().clone();
+        tally.add(self.crowds.placeless());
+        tally
+    }
+
+    /// Returns the work that waits for space.
+    pub(crate) fn shortfall(&self) -> Shortfall {
+        self.all_placeless().shortfall
+    }
+
+    /// Returns true while a rebuild, a drain or rebalancing advances on the servers of this class.
+    pub(crate) fn is_moving_shards(&self, class: StorageClass, now: Duration) -> bool {
+        self.orders.values().any(|it| it.purpose != Purpose::Descent && it.class.overlaps(class))
+            || self.advanced.iter().any(|(of, at)| of.overlaps(class) && now < *at + RATE_WINDOW)
+            || class.is_main() && self.is_rebalancing_now(now)
+    }
+
+    /// Returns true while rebalancing may make free space usable: while it advances, between two of
+    /// its rounds, and just after a server has arrived.
+    pub(crate) fn is_rebalancing_now(&self, now: Duration) -> bool {
+        let pause = if self.balance.is_on() { PASS_INTERVAL } else { Duration::ZERO };
+        self.orders.values().any(|order| order.purpose == Purpose::Balance)
+            || self.evened.last.is_some_and(|at| now < at + pause + RATE_WINDOW)
+            || self.grown.is_some_and(|at| now < at + BALANCE_DELAY)
     }
 
     /// Returns the servers on which rebuilds keep getting stuck.
@@ -755,7 +828,7 @@ impl Plan {
         let (count, bytes) = self.ordered(|order| {
             order.restore.urgent || !is_urgent && order.purpose != Purpose::Descent
         });
-        let has_room = bytes < BYTES_EACH / part as u64 * hosts as u64;
+        let has_room = bytes < scale::bytes(BYTES_EACH) / part as u64 * hosts as u64;
         let count = usize::try_from(count).expect("few");
         if has_room { (ORDERS_EACH / part * hosts).saturating_sub(count) } else { 0 }
     }
@@ -764,6 +837,7 @@ impl Plan {
 impl Done {
     fn note(&mut self, bytes: u64, now: Duration) {
         self.shards += 1;
+        self.last = Some(now);
         self.bytes += bytes;
         self.lately.push_back((now, bytes));
         self.forget(now);
@@ -783,6 +857,11 @@ impl Done {
         let since = self.lately.front().map_or(RATE_WINDOW, |(at, _)| now.saturating_sub(*at));
         bytes / since.as_secs().max(1)
     }
+}
+
+/// Returns true in a new leader's first seconds, until each server has reported or is suspect.
+fn is_usage_unknown(hosts: &[Host]) -> bool {
+    hosts.iter().any(|host| host.is_assumed_up)
 }
 
 fn server_of(stripe: &StripeRecord, shard: ShardId) -> ServerId {

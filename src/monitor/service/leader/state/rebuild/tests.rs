@@ -1,5 +1,7 @@
 //! Tests of the rebuild plan, with synthetic hosts and losses.
 
+mod space;
+
 use std::time::Duration;
 
 use super::Stall;
@@ -9,7 +11,7 @@ use crate::monitor::namespace::command::ShardMove;
 use crate::monitor::namespace::query::{Absences, Impaired, Walk};
 use crate::monitor::service::leader::state::servers::Host;
 use crate::types::{
-    Codec, Epoch, ServerDuty, ServerEntry, ServerId, ServerState, ShardHash, ShardIndex,
+    Codec, Epoch, RoomKind, ServerDuty, ServerEntry, ServerId, ServerState, ShardHash, ShardIndex,
     ShardPlace, StorageClass, StripeId, StripeRecord, Weight, Width,
 };
 use crate::wire::servers::Usage;
@@ -36,9 +38,17 @@ fn host(id: u64, domain: u64) -> Host {
         takes_data: true,
         deletes: true,
         is_missed: false,
+        lost_from: None,
         is_assumed_up: false,
         usage,
     }
+}
+
+/// Returns a plan that leaves space for a volume with one parity shard.
+pub(super) fn plan_with_floor() -> Plan {
+    let mut plan = Plan::default();
+    plan.writers.kinds.insert(RoomKind { class: StorageClass::NONE, copies: 2 });
+    plan
 }
 
 /// Returns a 2+1 stripe on servers 1, 2 and 3, whose shard on server 2 is missing.

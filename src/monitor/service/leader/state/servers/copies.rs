@@ -60,7 +60,8 @@ impl Servers {
         let Some(place) = stripe.shards.get(usize::from(copy.index.0)) else { return true };
         let must_move = self.servers.get(&place.server).is_none_or(|named| {
             let is_lost = named.missing.contains(&copy);
-            !named.takes_data() || (is_lost && !has_space_to_rebuild(named.usage))
+            let bytes = stripe.width.shard_bytes(stripe.length).into();
+            !named.takes_data() || (is_lost && !has_space_to_rebuild(named.usage, bytes))
         });
         let indexes = (0..).map(ShardIndex).take(stripe.shards.len());
         has(copy.index)

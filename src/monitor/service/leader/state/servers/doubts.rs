@@ -5,8 +5,8 @@
 //! a bad disk, and after three rounds in which no monitor has reached it. One good answer ends the
 //! doubt.
 //!
-//! A doubt only adds warnings and refusals. It never changes placement or rebuilding, because the
-//! fault may be at the monitors' end.
+//! A doubt only adds warnings and refusals. It never changes placement or starts a rebuild, because
+//! the fault may be at the monitors' end. A dead disk does end the [`grace`](super::grace).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -51,7 +51,7 @@ pub(crate) struct Round {
 /// The results of the pings to one server.
 #[derive(Debug, Default)]
 pub(super) struct Pings {
-    doubt: Option<Doubt>,
+    pub(super) doubt: Option<Doubt>,
     /// True once the server has answered this leader, or has been doubted, since it registered.
     is_tested: bool,
     /// True until the first verdict on a server that an earlier leader may have doubted.

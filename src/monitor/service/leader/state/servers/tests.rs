@@ -277,15 +277,33 @@ fn a_new_leader_allows_no_drop_and_lets_writers_wait_until_it_has_heard_all_serv
     assert_eq!(allowances, [Allowance::Nothing, Allowance::Nothing, Allowance::Round]);
     let writer = servers.circumstances(ANY.class, &BTreeMap::new(), at(1)).writer.unwrap();
     assert_eq!(writer.bytes >> 30, 12, "each server has 4 GiB in its reserve, which must go first");
+    servers.histories_hold(BTreeMap::from([(VolumeId::ROOT, 3 << 30)]));
+    assert!(!servers.writer_waits(VolumeId::ROOT, at(9)), "all history would not be enough");
+    assert_eq!(servers.circumstances(ANY.class, &BTreeMap::new(), at(9)).writer, None);
 }
 
-#[test]
-fn a_question_from_before_the_leader_misses_a_server_is_no_reason_to_drop_history() {
+fn one_of_three_full() -> Servers {
     let mut servers = servers_with_history(3);
     (1..=3).for_each(|number| report_full(&mut servers, ServerId(number), 0));
     for id in [ONE, ServerId(2)] {
         servers.heartbeat(id, EPOCH, Usage { used_bytes: 0, capacity_bytes: 1 << 40 }, &[], at(1));
     }
+    servers
+}
+
+#[test]
+fn a_shortage_of_only_a_volume_with_more_parity_is_never_real() {
+    let (mut servers, mut volumes) = (one_of_three_full(), volumes());
+    volumes
+        .push(VolumeEntry::new(VolumeId(9), &VolumePolicy::of_width(Width { data: 1, parity: 2 })));
+    servers.set_volumes(volumes);
+    assert!(servers.is_short());
+    assert!(!servers.circumstances(ANY.class, &BTreeMap::new(), at(1)).is_settled);
+}
+
+#[test]
+fn a_question_from_before_the_leader_misses_a_server_is_no_reason_to_drop_history() {
+    let mut servers = one_of_three_full();
     servers.writer_waits(VolumeId::ROOT, at(1));
     servers.disconnected(ONE, EPOCH);
     assert_eq!(servers.circumstances(ANY.class, &BTreeMap::new(), at(2)).writer, None);

@@ -9,7 +9,7 @@ use super::{Level, NEAR, PARTS, UNEVEN};
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::monitor::namespace::query::{Absences, Impaired, Walk};
-use crate::monitor::service::leader::state::rebuild::tests::entry;
+use crate::monitor::service::leader::state::rebuild::tests::{entry, plan_with_floor};
 use crate::monitor::service::leader::state::servers::Host;
 use crate::types::{
     Codec, ServerId, ServerState, ShardHash, ShardIndex, ShardPlace, StorageClass, StripeId,
@@ -43,13 +43,14 @@ impl World {
             takes_data: true,
             deletes: true,
             is_missed: false,
+            lost_from: None,
             is_assumed_up: false,
             usage: Usage { used_bytes: 0, capacity_bytes: shards * SHARD },
         };
         Self {
             now: Duration::from_secs(1),
             losses: 1,
-            plan: Plan::default(),
+            plan: plan_with_floor(),
             hosts: (1..).zip(servers).map(host).collect(),
             stripes: BTreeMap::new(),
             untold: VecDeque::new(),
@@ -179,6 +180,38 @@ fn a_new_server_gets_its_share_and_then_nothing_moves() {
     assert!(world.moved.values().all(|times| *times == 1), "no shard moves twice");
     let fair = world.host(ServerId(5)).usage.used_bytes / SHARD;
     assert!(world.moved.len() as u64 <= fair * 11 / 10, "{} for {fair}", world.moved.len());
+}
+
+#[test]
+fn a_new_server_gives_space_to_all_servers_of_a_full_cluster() {
+    let mut world = World::new([(1, 100), (2, 100), (3, 100), (4, 50)]);
+    for _ in 0..97 {
+        world.write(&[1, 2, 3].map(ServerId));
+    }
+    let new = world.hosts.pop().unwrap();
+    world.settle();
+    world.hosts.push(new);
+    world.losses += 1;
+    world.step(Duration::from_secs(1));
+    while world.moved.is_empty() || world.plan.is_balancing() {
+        assert!(world.plan.is_rebalancing_now(world.now), "writers wait, and history stays");
+        world.step(Duration::from_secs(1));
+    }
+    world.settle();
+    assert!(!world.plan.is_rebalancing_now(world.now));
+    assert!(world.hosts.iter().all(|host| host.usage.room_bytes() >= 5 * SHARD));
+}
+
+#[test]
+fn a_high_weight_does_not_take_the_last_space_from_writers() {
+    let mut world = World::new([(1, 100), (2, 100), (3, 100)]);
+    for pair in [[1, 2], [2, 3], [3, 1]].repeat(35) {
+        world.write(&pair.map(ServerId));
+    }
+    world.hosts[..2].iter_mut().for_each(|host| host.entry.weight = Weight::MAX);
+    world.settle();
+    let room: u64 = world.hosts[..2].iter().map(|host| host.usage.room_bytes()).sum();
+    assert_eq!(2 * room, 256 << 20);
 }
 
 /// Rebalancing used to stop with levels a tenth apart if a server was briefly missing near the end.

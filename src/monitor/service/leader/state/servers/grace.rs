@@ -1,0 +1,32 @@
+//! Tells a reboot from a loss, because only lost shards may take the writers' last free space.
+
+use std::time::Duration;
+
+use super::{Doubt, Host, Server};
+use crate::types::ServerState;
+use crate::types::space::reboot_grace;
+use crate::wire::metadata::Absence;
+
+impl Server {
+    /// Returns true if the server is given up, or its disk is known to be dead or gone.
+    pub(super) fn is_gone(&self) -> bool {
+        let is_dead = |absence: &Absence| *absence == Absence::Lost || absence.is_disk_failure();
+        self.given_up
+            || self.pings.doubt == Some(Doubt::DeadDisk)
+            || self.absence.as_ref().is_some_and(is_dead)
+    }
+
+    /// See [`Host::lost_from`].
+    pub(super) fn lost_from(&self) -> Option<Duration> {
+        let is_gone = self.is_gone() || self.was_drained_while_absent;
+        (self.entry.state == ServerState::Down && !self.is_excused())
+            .then(|| if is_gone { Duration::ZERO } else { self.heartbeat + reboot_grace() })
+    }
+}
+
+impl Host {
+    /// Returns true if the server is down, and is no longer expected to return soon.
+    pub(crate) fn is_lost(&self, now: Duration) -> bool {
+        self.lost_from.is_some_and(|from| now >= from)
+    }
+}
