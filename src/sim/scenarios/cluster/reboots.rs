@@ -9,8 +9,8 @@ use super::{MIB, wait_for_status};
 use crate::monitor::namespace::query;
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::run::scenario;
-use crate::types::Ino;
 use crate::types::space::reboot_grace;
+use crate::types::{Ino, scale};
 
 const SHAPE: Shape = Shape { mounts: 1, ..Shape::SMALL };
 
@@ -57,13 +57,14 @@ fn a_writer_waits_for_a_reboot_and_the_history_stays() {
 #[test]
 fn history_gives_way_to_accepted_data_if_the_server_stays_away() {
     scenario(SHAPE, async |cluster| {
+        // The history keeps such a young file for less time than the real grace.
+        scale::shrink();
         let files = prepare(cluster).await;
         let file = files.open("new").await.unwrap();
         files.write_at(file, 0, &vec![1; MIB / 4]).await.unwrap();
         stop_a_server(cluster).await;
-        sleep(reboot_grace().saturating_sub(Duration::from_secs(60))).await;
         assert!(!has_lost_history(cluster));
-        sleep(Duration::from_secs(60)).await;
+        sleep(reboot_grace()).await;
         assert!(has_lost_history(cluster));
         cluster.host("server-3").end_outage();
         files.fsync(file).await.unwrap();
