@@ -63,6 +63,7 @@ mod seeded;
 mod slow_monitors;
 mod snapshot_readers;
 mod snapshots;
+mod space;
 mod threads;
 mod upgrade;
 mod volumes;
@@ -78,6 +79,12 @@ const TESTS: &[(&str, &[Test])] = &[
     ("slow_monitors", slow_monitors::TESTS),
     ("dead_disks", dead_disks::TESTS),
     ("monitor_disks", monitor_disks::TESTS),
+    ("space", space::life_cycle::TESTS),
+    ("space", space::advice::TESTS),
+    ("space", space::drains::TESTS),
+    ("space", space::compaction::TESTS),
+    ("space", space::history::TESTS),
+    ("space", space::mirrors::TESTS),
     ("posix", posix::TESTS),
     ("mount", mount::TESTS),
     ("rebuild", rebuild::TESTS),

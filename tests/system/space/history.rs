@@ -14,6 +14,7 @@ use crate::common::{stays, wait_for};
 tests![
     a_reboot_beside_a_full_disk_costs_no_history_and_no_write: Waits,
     history_stays_while_the_filesystems_retain_deleted_shards: Waits,
+    a_write_right_after_deleting_a_snapshot_gets_its_space: Waits,
 ];
 
 const SOON: Duration = Duration::from_secs(60);
@@ -79,4 +80,18 @@ fn history_stays_while_the_filesystems_retain_deleted_shards() {
         (!warns() && volumes_that_lost_history(&cluster) > 1).then_some(())
     });
     cluster.down();
+}
+
+fn a_write_right_after_deleting_a_snapshot_gets_its_space() {
+    let cluster = with_capacities(&[16; 3]);
+    cluster.without_history();
+    let (mnt, content) = (cluster.mnt(), vec![7; 1 << 20]);
+    let (old, volume) = (mnt.join("old"), mnt.to_str().expect("UTF-8"));
+    write_synced(&old, &content.repeat(8)).expect("written");
+    cluster.have_done(&["snapshot", "create", "keep", volume]);
+    fs::remove_file(old).expect("removed");
+    let error = (0..99).find_map(|it| write_synced(&mnt.join(it.to_string()), &content).err());
+    assert_eq!(error.and_then(|error| error.raw_os_error()), Some(libc::ENOSPC));
+    cluster.have_done(&["snapshot", "delete", "keep", volume]);
+    write_synced(&mnt.join("new"), &content).expect("the writer waits for the space");
 }

@@ -2,8 +2,8 @@
 //! way out works in the state that needs it.
 
 pub(crate) mod advice;
-pub(crate) mod drains;
 pub(crate) mod compaction;
+pub(crate) mod drains;
 pub(crate) mod history;
 pub(crate) mod life_cycle;
 pub(crate) mod mirrors;

@@ -2,9 +2,9 @@
 //! reference model.
 
 mod attrs;
+mod budgets;
 mod chains;
 mod claims;
-mod budgets;
 mod compaction;
 mod containers;
 mod content;

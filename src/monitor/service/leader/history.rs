@@ -77,6 +77,7 @@ impl Leadership {
         surveyed: &mut Option<(OpSeq, Duration)>,
     ) -> Result<(), Refusal> {
         let (now, latest) = (self.clock.monotonic(), query::op_seq(&*self.store)?);
+        planner.reasons.note_free(self.state.lock().servers.free_by_class(), now);
         let monitors_are_short = self.member.short_of_room.load(Ordering::Relaxed);
         let is_short = monitors_are_short || self.state.lock().servers.is_short();
         if !is_short && surveyed.is_some_and(|(seen, next)| seen == latest || now < next) {
@@ -153,12 +154,14 @@ impl Leadership {
         let is_mount =
             query::session(&*self.store, session)?.is_some_and(|it| it.client.is_mount());
         let now = self.clock.monotonic();
-        let is_deleting =
-            now < *self.removed_at.lock() + CLOSE_TIMEOUT || self.deletes.load(Ordering::Relaxed);
+        // The last survey is a moment old, and may have missed a removal.
+        let (removed_at, freed_at) = (*self.removed_at.lock(), *self.freed_at.lock());
+        let deleting = self.state.lock().servers.deleting();
+        let is_deleting = now < removed_at.max(freed_at) + CLOSE_TIMEOUT
+            || query::is_deleting(&*self.store, &deleting)?;
         if !is_mount {
             return Ok(is_deleting);
         }
-        let freed_at = *self.freed_at.lock();
         let state = &mut *self.state.lock();
         Ok(state.servers.writer_waits(volume, now)
             || is_deleting

@@ -17,6 +17,7 @@ pub(crate) mod lock_queues;
 pub(crate) mod pins;
 pub(crate) mod policy;
 pub(crate) mod rebuild;
+pub(crate) mod rewrites;
 pub(crate) mod servers;
 pub(crate) mod sessions;
 pub(crate) mod snapshot_reads;

@@ -283,6 +283,20 @@ const CASES: &[Case] = &[
         &["the servers are full: new data is refused"],
     ),
     (
+        "only one of two volumes is full",
+        |now| {
+            now.volumes.push(Volume {
+                path: "/v".to_owned(),
+                is_full: true,
+                ..now.volumes[0].clone()
+            })
+        },
+        Health::Error,
+        &[
+            "the servers are full: new data is refused; delete files and named snapshots, or add a disk (okapifs server add --disk DIR); this affects only /v",
+        ],
+    ),
+    (
         "an absent server has the remaining space",
         |now| (now.volumes[0].is_full, now.volumes[0].awaited) = (true, vec!["c".to_owned()]),
         Health::Error,

@@ -196,7 +196,7 @@ pub(crate) struct GivingWay {
     recent: VecDeque<(Duration, VolumeId, Size)>,
     /// The growth that is blamed for the present shortage, if there is one.
     blame: Option<BTreeMap<VolumeId, Size>>,
-    reasons: Reasons,
+    pub(crate) reasons: Reasons,
     rounds: BTreeMap<Shortage, Round>,
     /// For each shortage, the time since which only the history of bystanders can end it.
     uncovered_since: BTreeMap<Shortage, Duration>,

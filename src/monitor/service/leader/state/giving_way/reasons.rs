@@ -20,7 +20,8 @@ const WRITERS_PATIENCE: Duration = Duration::from_secs(20);
 /// The state of the servers of a class in which space is short.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Circumstances {
-    /// True if all servers take data, and no shards are being moved between them.
+    /// True if all servers take data, no shards are being moved between them, and the shortage
+    /// affects volumes of every parity.
     pub(crate) is_settled: bool,
     pub(crate) writer: Option<Writer>,
     pub(crate) allowance: Allowance,
@@ -58,9 +59,11 @@ pub(super) enum Reason {
 
 /// The recent growth and the age of each shortage.
 #[derive(Debug, Default)]
-pub(super) struct Reasons {
+pub(crate) struct Reasons {
     /// The raw bytes by which the volumes of a class have grown, oldest first.
     growth: VecDeque<(Duration, StorageClass, u64)>,
+    /// The free raw bytes of each class, oldest first.
+    free: VecDeque<(Duration, BTreeMap<StorageClass, u64>)>,
     /// The time since which each shortage has existed on settled servers.
     settled_since: BTreeMap<Shortage, Duration>,
 }
@@ -70,6 +73,22 @@ impl Reasons {
     pub(super) fn grown(&mut self, volume: &VolumeEntry, bytes: u64, now: Duration) {
         let raw = bytes.saturating_mul(volume.width.total() as u64) / u64::from(volume.width.data);
         self.growth.push_back((now, volume.class, raw));
+    }
+
+    /// Records the free raw bytes of each class. This must go on while there is no shortage.
+    pub(crate) fn note_free(&mut self, free: BTreeMap<StorageClass, u64>, now: Duration) {
+        // Earlier writes do not explain the shortage in a class that a volume has just been given.
+        if self.free.back().is_some_and(|(_, last)| last.keys().ne(free.keys())) {
+            self.growth.clear();
+        }
+        self.free.retain(|(then, _)| now < *then + scale::time(GROWTH_WINDOW));
+        self.free.push_back((now, free));
+    }
+
+    /// Returns by how much the free space of a class has fallen from its recent peak.
+    fn fall(&self, class: StorageClass) -> u64 {
+        let free = || self.free.iter().filter_map(|(_, free)| free.get(&class).copied());
+        free().max().unwrap_or(0) - free().next_back().unwrap_or(0)
     }
 
     /// Forgets the growth that explains these raw bytes of dropped history. Otherwise one small
@@ -98,7 +117,7 @@ impl Reasons {
         let growth = self.growth.iter().filter(|(_, of, _)| of.overlaps(class));
         let growth: u64 = growth.map(|(.., bytes)| bytes).sum();
         let is_real = self.settled_since.get(&shortage).is_some_and(|since| {
-            growth >= situation.shortages[&shortage].div_ceil(2)
+            growth >= situation.shortages[&shortage].max(self.fall(class)).div_ceil(2)
                 || situation.now >= *since + scale::time(LASTING)
         });
         let Circumstances { allowance, is_making_space, .. } = situation.circumstances(shortage);

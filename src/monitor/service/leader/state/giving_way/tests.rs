@@ -257,3 +257,16 @@ fn a_writer_first_waits_for_the_space_that_compaction_makes() {
     assert!(scene.drops(Some((SEVERE, 900)), 20).is_empty());
     assert_eq!(scene.drops(Some((SEVERE, 900)), 3), ["a0"]);
 }
+
+#[test]
+fn growth_explains_neither_a_much_larger_fall_in_free_space_nor_a_change_of_class() {
+    for class_before in [StorageClass::NONE, StorageClass::LENT] {
+        let mut scene = Scene::with_history();
+        scene.grow(0, 100);
+        assert!(scene.drops(None, 1).is_empty());
+        for free in [(class_before, 900 * MIB), (StorageClass::NONE, 60 * MIB)] {
+            scene.planner.reasons.note_free([free].into(), Duration::from_secs(scene.seconds));
+        }
+        assert!(scene.drops(Some((SEVERE, 68)), 600).is_empty());
+    }
+}

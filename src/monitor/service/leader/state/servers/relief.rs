@@ -73,12 +73,20 @@ impl Servers {
         if !self.shortages(&BTreeMap::new()).contains_key(&Shortage::Severe(class)) {
             return false;
         }
+        // A domain has at most one copy of the history, which may be too little to make any space.
+        if self.yielding(class) < self.overdraft_of_domain(kind) {
+            return self.may_free_late(class, now);
+        }
         let since = self.waiting(class, now).map_or(now, |asked| asked.start);
         self.relief.asked.insert(class, since..now);
         match self.allowance(class, now) {
             Allowance::OneStep | Allowance::Round if self.yielding(class) > 0 => true,
-            _ => self.retaining(class).any(|(_, since)| now < since + LATE_FREEING),
+            _ => self.may_free_late(class, now),
         }
+    }
+
+    fn may_free_late(&self, class: StorageClass, now: Duration) -> bool {
+        self.retaining(class).any(|(_, since)| now < since + LATE_FREEING)
     }
 
     fn waiting(&self, class: StorageClass, now: Duration) -> Option<&Range<Duration>> {
@@ -104,7 +112,8 @@ impl Servers {
                 && self.doubt(server.entry.id).is_none()
         };
         Circumstances {
-            is_settled: self.of_class(class).all(|server| server.has_left() || is_well(server)),
+            is_settled: self.of_class(class).all(|server| server.has_left() || is_well(server))
+                && self.is_short_for_all(class),
             writer: self.waiting(class, now).map(writer),
             allowance: self.allowance(class, now),
             garbage_bytes,
@@ -126,7 +135,7 @@ impl Servers {
     }
 
     /// Returns true if each server of the class has sent this leader a heartbeat, or is down.
-    fn knows_all(&self, class: StorageClass) -> bool {
+    pub(super) fn knows_all(&self, class: StorageClass) -> bool {
         self.of_class(class)
             .all(|it| it.contact != Contact::Unheard || it.entry.state == ServerState::Down)
     }

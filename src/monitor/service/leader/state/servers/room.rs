@@ -73,8 +73,29 @@ impl Servers {
     /// Returns the shortages on the servers. Each comes with the raw bytes that will still be
     /// missing when the servers have deleted their `garbage`.
     pub(crate) fn shortages(&self, garbage: &BTreeMap<ServerId, u64>) -> BTreeMap<Shortage, u64> {
+        self.shortages_of(self.room_kinds(), garbage)
+    }
+
+    /// Returns true if space is low for every volume of this class, whatever its parity.
+    pub(super) fn is_short_for_all(&self, class: StorageClass) -> bool {
+        let mut kinds = self.room_kinds().into_iter().filter(|kind| kind.class == class);
+        kinds.all(|kind| !self.shortages_of([kind].into(), &BTreeMap::new()).is_empty())
+    }
+
+    /// Returns the free raw bytes of each class, for its volumes with the least parity.
+    pub(crate) fn free_by_class(&self) -> BTreeMap<StorageClass, u64> {
+        // Usage that a server reported to an earlier leader may be long out of date.
+        let known = self.room_kinds().into_iter().rev().filter(|kind| self.knows_all(kind.class));
+        known.map(|kind| (kind.class, self.raw_room(kind))).collect()
+    }
+
+    fn shortages_of(
+        &self,
+        kinds: BTreeSet<RoomKind>,
+        garbage: &BTreeMap<ServerId, u64>,
+    ) -> BTreeMap<Shortage, u64> {
         let mut shortages = BTreeMap::new();
-        for RoomKind { class, copies } in self.room_kinds() {
+        for RoomKind { class, copies } in kinds {
             // Usage that a server reported to an earlier leader may be long out of date.
             let counts = |server: &Server| class.takes(server.entry.class) && server.is_writable();
             let of = |bytes| raw_room(self.rooms(counts, bytes), usize::from(copies));
@@ -98,6 +119,13 @@ impl Servers {
     /// Estimates the raw bytes that must be deleted before any new data of this kind fits, because
     /// rebuilt shards or other programs have used the servers' reserves.
     pub(super) fn overdraft(&self, kind: RoomKind) -> u64 {
+        // Deletions are spread over all domains, although a write needs only the emptiest ones.
+        let domains = self.rooms(|server| kind.class.takes(server.entry.class), Usage::room_bytes);
+        self.overdraft_of_domain(kind) * domains.len() as u64
+    }
+
+    /// Returns the part of [`Self::overdraft`] in the fullest domain that a write needs.
+    pub(super) fn overdraft_of_domain(&self, kind: RoomKind) -> u64 {
         let counts = |server: &Server| kind.class.takes(server.entry.class) && server.is_writable();
         let rooms = self.rooms(counts, Usage::room_bytes);
         let excess =
@@ -105,9 +133,7 @@ impl Servers {
         let of_domain = |(room, excess)| if room > 0 { 0 } else { excess };
         let mut domains = Vec::from_iter(rooms.into_iter().zip(excess).map(of_domain));
         domains.sort_unstable();
-        // Deletions are spread over all domains, although a write needs only the emptiest ones.
-        let needed = domains.iter().take(kind.copies.into()).next_back();
-        needed.map_or(0, |excess| excess * domains.len() as u64)
+        domains.into_iter().take(kind.copies.into()).next_back().unwrap_or(0)
     }
 
     /// Returns the free space in each domain that data of this kind may go to.
