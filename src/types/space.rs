@@ -27,9 +27,10 @@ pub(crate) fn floor(capacity: u64) -> u64 {
 }
 
 /// Returns true if replacing a disk may reduce the writers' space from `kept` to `left`. A new disk
-/// of the same size leaves about as much as there was before it came, which may be nothing.
+/// of the same size leaves about as much as there was before it came, which may be nothing. Half
+/// of the floor is the severe threshold, so a smaller disk does not cost recent history.
 pub(crate) fn suffices_after_replacement(left: u64, kept: u64) -> bool {
-    left >= kept / 4 || kept < scale::bytes(2 * STRIPE_BYTES_MAX as u64)
+    left + scale::bytes(STRIPE_BYTES_MAX.into()) >= kept / 2
 }
 
 /// Returns for how long an absent server is assumed to be rebooting.

@@ -109,6 +109,7 @@ fn the_volume_that_grows_gives_way_first_although_it_has_no_quota() {
     scene.volume("busy", None, &[(900, 40), (800, 40)]);
     scene.grow(1, 50);
     assert!(scene.drops(Some((LOW, 100)), 600).is_empty(), "it stays blamed after it has stopped");
+    scene.writer_mib = Some(128);
     assert_eq!(scene.drops(Some((SEVERE, 30)), 1), ["busy0"]);
 }
 
