@@ -29,6 +29,8 @@ use crate::wire::{self, claims, metadata, retention, trust};
 
 /// The timeout for connecting to the first monitor. It allows for a few attempts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
+/// If that timeout ends this much too late, the command was paused, and the attempt does not count.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The timeout for connecting to a single monitor, and for pinging it.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a monitor may take to answer.
@@ -73,11 +75,18 @@ impl Admin {
             .within(ELECTION_TIMEOUT)
             .await
             .context("the certificate of this client has expired or is not valid yet")?;
-        // Notices from the monitors only concern mounts.
-        let (monitors, _) =
-            MonitorLinks::start(&cluster.monitors, credentials.clone(), Incarnation(0));
+        let (monitors, connected) = loop {
+            let began = tokio::time::Instant::now();
+            // Notices from the monitors only concern mounts.
+            let (monitors, _) =
+                MonitorLinks::start(&cluster.monitors, credentials.clone(), Incarnation(0));
+            let connected = monitors.connected_at_once(CONNECT_TIMEOUT).await;
+            if connected.is_ok() || began.elapsed() < CONNECT_TIMEOUT + PAUSE_MIN {
+                break (monitors, connected);
+            }
+        };
         let (addresses, config_dir) = (cluster.monitors.clone(), cluster.config_dir.clone());
-        match monitors.connected_at_once(CONNECT_TIMEOUT).await {
+        match connected {
             Ok(()) => Ok(Self { monitors, addresses, credentials, config_dir }),
             Err(error) if is_silence(&error) => {
                 let advice = quorum::advice(&config_dir, &addresses);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::{with_capacities, write_synced};
 use crate::backups::{HOME, PausedRun, assert_fails, assert_mirrored, mirror, mirror_command};
-use crate::common::cluster::{Cluster, OKAPIFS, text};
+use crate::common::cluster::{Cluster, OKAPIFS, is_stopped, send, text};
 use crate::common::mounts::shell;
 use crate::common::runner::tests;
 use crate::common::tools::need;
@@ -18,6 +18,7 @@ tests![
     a_mirror_continues_while_writes_wait_and_keeps_the_previous_copies: Waits,
     a_slow_mirror_keeps_its_snapshot_when_space_is_short: Waits,
     a_full_cluster_can_be_mirrored_and_restored: Waits,
+    a_command_that_is_paused_while_it_connects_continues: Waits,
 ];
 
 const SOON: Duration = Duration::from_secs(60);
@@ -115,4 +116,24 @@ fn a_full_cluster_can_be_mirrored_and_restored() {
     cluster.have_done(&["restore", &source.join("document").to_string_lossy()]);
     cluster.have_done(&["snapshot", "delete", "named", &mountpoint]);
     assert_eq!(shell(&source, "cat document"), "old\n");
+}
+
+/// A mirror connects several times in each run, so Ctrl-Z can easily hit that moment.
+fn a_command_that_is_paused_while_it_connects_continues() {
+    let cluster = Cluster::new(3, 2, 1);
+    let monitor = cluster.unit_pid("monitor-1");
+    send(monitor, libc::SIGSTOP);
+    let mut command = Command::new(OKAPIFS);
+    command.arg("--cluster").arg(cluster.root()).args(["volume", "list"]).stdout(Stdio::null());
+    let mut command = command.spawn().expect("started");
+    let pid = command.id();
+    stays("it waits for the monitor", Duration::from_secs(1), || {
+        command.try_wait().expect("it is a child").is_none()
+    });
+    send(pid, libc::SIGSTOP);
+    wait_for("it is paused", SOON, || is_stopped(&pid).then_some(()));
+    send(monitor, libc::SIGCONT);
+    stays("the pause outlasts the timeout", Duration::from_secs(8), || is_stopped(&pid));
+    send(pid, libc::SIGCONT);
+    assert!(command.wait().expect("it is a child").success());
 }
