@@ -22,6 +22,8 @@ use crate::wire::metadata::Absence;
 const WRITER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The deletions, on all servers together, that are needed to tell whether deleting frees space.
 const SAMPLE_BYTES: u64 = 16 << 20;
+/// The verdicts on the servers that follow from one drop are at most this far apart.
+const VERDICT_SPREAD: Duration = Duration::from_secs(10);
 /// Some filesystems free the space of deleted files this much later.
 const LATE_FREEING: Duration = Duration::from_secs(60);
 /// While deleting frees nothing, waiting writers get one snapshot at this interval.
@@ -153,7 +155,15 @@ impl Servers {
     /// servers that limit the free space retain deleted shards.
     pub(crate) fn frees_nothing(&self, class: StorageClass) -> bool {
         let retaining = BTreeMap::from_iter(self.retaining(class));
-        let after_deleting = |server: &Server| match retaining.contains_key(&server.entry.id) {
+        let Some(&noticed) = retaining.values().min() else { return false };
+        // Servers that delete too little to be judged are assumed to be like the majority.
+        let is_usual = 2 * retaining.len() > self.of_class(class).count();
+        let retains = |id: &ServerId| {
+            let freed_at = self.relief.gauges.get(id).and_then(|gauge| gauge.freed_at);
+            retaining.contains_key(id)
+                || (is_usual && freed_at.is_none_or(|at| at + VERDICT_SPREAD < noticed))
+        };
+        let after_deleting = |server: &Server| match retains(&server.entry.id) {
             true => server.usage.room_bytes(),
             false => server.usage.open_bytes(),
         };
@@ -163,8 +173,7 @@ impl Servers {
             raw_room(self.sum_by_domain(counts, after_deleting), copies)
                 <= raw_room(present, copies)
         };
-        !retaining.is_empty()
-            && self.shortages(&BTreeMap::new()).keys().any(|one| one.class() == Some(class))
+        self.shortages(&BTreeMap::new()).keys().any(|one| one.class() == Some(class))
             && (self.room_kinds().iter())
                 .any(|kind| kind.class == class && gains_nothing(kind.copies.into()))
     }

@@ -34,6 +34,8 @@ pub(super) struct Gauge {
     /// The bytes deleted since the disk became completely full.
     refilled_bytes: u64,
     verdict: Option<Verdict>,
+    /// When deleting was last seen to free space.
+    pub(super) freed_at: Option<Duration>,
 }
 
 /// Sums over the heartbeats during which the server was deleting.
@@ -61,7 +63,9 @@ impl Gauge {
     /// Records a heartbeat. A verdict needs deletions of at least `sample_bytes`.
     pub(super) fn note(&mut self, reading: Reading, sample_bytes: u64, now: Duration) {
         let capacity = reading.usage.capacity_bytes;
-        self.verdict.take_if(|verdict| capacity >= verdict.recovered_bytes);
+        if self.verdict.take_if(|verdict| capacity >= verdict.recovered_bytes).is_some() {
+            self.freed_at = Some(now);
+        }
         let Some(last) = self.last.replace(reading) else { return };
         if last.usage.free_bytes() > 0 {
             self.refilled_bytes = 0;
@@ -90,6 +94,7 @@ impl Gauge {
             since: self.retains_since().unwrap_or(now),
             recovered_bytes: capacity + sample.deleted_bytes / 2,
         });
+        self.freed_at = self.verdict.is_none().then_some(now);
     }
 }
 

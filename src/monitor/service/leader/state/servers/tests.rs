@@ -282,6 +282,17 @@ fn a_new_leader_allows_no_drop_and_lets_writers_wait_until_it_has_heard_all_serv
     assert_eq!(servers.circumstances(ANY.class, &BTreeMap::new(), at(9)).writer, None);
 }
 
+#[test]
+fn servers_without_deletions_are_assumed_to_retain_shards_if_the_majority_does() {
+    let mut servers = servers_with_history(5);
+    (1..=5).for_each(|number| report_full(&mut servers, ServerId(number), 0));
+    let pauses = [1, 2, 3].map(|number| {
+        report_full(&mut servers, ServerId(number), 1);
+        servers.frees_nothing(ANY.class)
+    });
+    assert_eq!(pauses, [false, false, true]);
+}
+
 fn one_of_three_full() -> Servers {
     let mut servers = servers_with_history(3);
     (1..=3).for_each(|number| report_full(&mut servers, ServerId(number), 0));
