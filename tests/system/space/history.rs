@@ -58,7 +58,7 @@ fn history_stays_while_the_filesystems_retain_deleted_shards() {
     let cluster = Cluster::new(3, 2, 1);
     cluster.down();
     let dirs = [1, 2, 3].map(|number| cluster.root().join(format!("server-{number}")));
-    let disks = dirs.each_ref().map(|dir| SmallDisk::under(dir, 96));
+    let _disks = dirs.each_ref().map(|dir| SmallDisk::under(dir, 96));
     cluster.up();
     cluster.wait_healthy();
     for volume in ["a", "b", "c", "d"] {
@@ -68,7 +68,7 @@ fn history_stays_while_the_filesystems_retain_deleted_shards() {
     for dir in &dirs {
         success(Command::new("cp").args(["-al", "shards", "retained"]).current_dir(dir));
     }
-    disks.iter().for_each(|disk| disk.leave(24 << 20));
+    write_synced(&cluster.mnt().join("film"), &vec![1; 64 << 20]).expect("it still fits");
 
     let warns = || cluster.status()["reasons"].to_string().contains("ZFS and btrfs snapshots");
     wait_for("`status` gives the advice", SOON, || warns().then_some(()));
