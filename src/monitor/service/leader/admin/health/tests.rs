@@ -289,7 +289,7 @@ const CASES: &[Case] = &[
                 path: "/v".to_owned(),
                 is_full: true,
                 ..now.volumes[0].clone()
-            })
+            });
         },
         Health::Error,
         &[
