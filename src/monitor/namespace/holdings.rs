@@ -151,7 +151,7 @@ pub(crate) struct Held {
     pub(crate) bytes_from: usize,
     /// The same for the metadata.
     pub(crate) metadata_from: usize,
-    /// The bytes that a temporary snapshot in use also shows, such as that of a running mirror.
+    /// The bytes that a running mirror or another reader of a temporary snapshot still needs.
     pub(crate) in_use_bytes: u64,
     /// The index of the first snapshot that must go with this one to free those.
     pub(crate) in_use_from: usize,

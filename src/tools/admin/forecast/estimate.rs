@@ -121,7 +121,7 @@ impl Cluster<'_> {
         Estimate { missing: if has_to_pause { missing } else { 0 }, ..estimate }
     }
 
-    /// Spreads all data anew, unless that would leave less space.
+    /// Redistributes all data, unless that would leave less space.
     fn rebalancing(&self, volume: &Stored, after: &[ServerStatus]) -> Estimate {
         let domains = domains(volume, after);
         let most = self.most_per_domain(volume, domains.len());

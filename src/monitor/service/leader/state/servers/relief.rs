@@ -29,7 +29,7 @@ const LATE_FREEING: Duration = Duration::from_secs(60);
 /// While deleting frees nothing, waiting writers get one snapshot at this interval.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// What the leader remembers about history, deletions and waiting writers.
+/// The leader's record of history sizes, deletions and waiting writers.
 #[derive(Debug, Default)]
 pub(super) struct Relief {
     /// The bytes of user data that dropping each volume's history would free.
