@@ -9,12 +9,13 @@ use std::collections::BTreeMap;
 use crate::types::RoomKind;
 use crate::wire::metadata::Credit;
 
-/// Raw bytes that are committed but that the monitors may not have counted yet, by kind of space.
+/// All raw bytes that this client has committed, by kind of space.
 pub(crate) type Spent = BTreeMap<RoomKind, u64>;
 
 #[derive(Default, Debug)]
 pub(crate) struct Credits {
-    granted: BTreeMap<RoomKind, u64>,
+    /// The totals that `spent` may reach.
+    limits: BTreeMap<RoomKind, u64>,
     spent: Spent,
 }
 
@@ -22,7 +23,7 @@ impl Credits {
     /// Returns how many raw bytes of this kind may be buffered but uncommitted.
     pub(crate) fn of(&self, kind: RoomKind) -> u64 {
         let of = |bytes: &BTreeMap<RoomKind, u64>| bytes.get(&kind).copied().unwrap_or(0);
-        of(&self.granted).saturating_sub(of(&self.spent))
+        of(&self.limits).saturating_sub(of(&self.spent))
     }
 
     pub(crate) fn spend(&mut self, kind: RoomKind, bytes: u64) {
@@ -37,13 +38,8 @@ impl Credits {
 
     /// Records new credits from the monitors, which already account for the bytes in `spent`.
     pub(crate) fn told(&mut self, credits: &[Credit], spent: &Spent) {
-        self.granted = credits.iter().map(|credit| (credit.kind, credit.bytes)).collect();
-        for (kind, bytes) in spent {
-            // A concurrent renewal may have subtracted the same bytes already.
-            let now = self.spent.get(kind).map_or(0, |now| now.saturating_sub(*bytes));
-            self.spent.insert(*kind, now);
-        }
-        self.spent.retain(|_, bytes| *bytes > 0);
+        let limit = |it: &Credit| it.bytes.saturating_add(*spent.get(&it.kind).unwrap_or(&0));
+        self.limits = credits.iter().map(|credit| (credit.kind, limit(credit))).collect();
     }
 }
 
@@ -65,7 +61,7 @@ mod tests {
         credits.told(&[Credit { kind: KIND, bytes: 70 }], &before);
         assert_eq!(credits.of(KIND), 50);
         credits.told(&[Credit { kind: KIND, bytes: 70 }], &before);
-        assert_eq!(credits.of(KIND), 70, "never less than nothing is spent");
+        assert_eq!(credits.of(KIND), 50, "a concurrent renewal has not counted more");
         assert_eq!(credits.of(RoomKind { copies: 3, ..KIND }), 0);
     }
 }

@@ -328,7 +328,8 @@ impl Session {
 
     fn begin(&self, opened: &SessionOpened, sent: Duration) {
         *self.lease_length.lock() = Duration::from_millis(opened.lease_ms);
-        self.credits.lock().told(&opened.credits, &Spent::new());
+        let spent = self.credits.lock().spent();
+        self.credits.lock().told(&opened.credits, &spent);
         self.tickets.received(opened.tickets.clone(), sent);
         self.placement.send_replace(Arc::new(opened.placement.clone()));
         self.extend_lease(opened.session, sent);

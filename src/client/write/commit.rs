@@ -101,10 +101,11 @@ pub(crate) async fn send(
                 if is_worth_caching(&ready.frozen) {
                     flusher.blocks.insert(&ready.placed.record, &ready.frozen.payload);
                 }
-                accept(flusher, ready, commit, &outcomes);
+                // Accepting wakes writers, so the credit must fall first.
                 let record = &ready.placed.record;
                 let raw = u64::from(record.width.shard_bytes(record.length));
                 session.spend_credit(ready.frozen.volume, raw * record.width.total() as u64);
+                accept(flusher, ready, commit, &outcomes);
                 flusher.budgets.lock().spent(ready.frozen.volume, accepted(commit, &outcomes));
             }
             CommitOutcome::Again => {
