@@ -313,10 +313,12 @@ impl Placer {
         choice.placed().map(|(width, _)| width)
     }
 
-    /// Returns the servers that are full according to the map, or that have refused this particular
-    /// stripe.
+    /// Returns the servers that are full according to the map, or to a refusal that is newer.
     fn known_full(&self, map: &PlacementMap, wanted: Wanted) -> Vec<ServerId> {
         let mut full = self.full.lock().since(wanted.asked);
+        let now = self.session.monotonic();
+        let refusing = map.servers.iter().filter(|it| self.full.lock().still_refuses(it, now));
+        full.extend(refusing.map(|server| server.id));
         let freed = || self.compacted.iter().flat_map(|old| &old.shards);
         let stays_full = |id: &ServerId| freed().all(|place| place.server != *id);
         full.extend(placement::full(map, wanted.length).filter(stays_full));
@@ -458,8 +460,11 @@ impl Placer {
             }
             Ok(epoch) => Event::Finished(index, server, epoch),
             Err(ShardError::Refused(Refusal::Full)) => {
-                let is_news = self.full.lock().note(server, self.session.monotonic());
-                if is_news && !self.session.placement().is_fast(server) {
+                let map = self.session.placement();
+                let entry = map.servers.iter().find(|entry| entry.id == server);
+                let free = entry.map_or(0, |entry| entry.free_bytes);
+                let is_news = self.full.lock().note(server, free, self.session.monotonic());
+                if is_news && !map.is_fast(server) {
                     log::warn!("server {server} is full: new data goes to others");
                 }
                 sometimes!("a server is full");

@@ -1,4 +1,4 @@
-//! One of three servers is full, and another is absent, so that no stripe can be placed.
+//! One of three servers is full. When another is absent too, no stripe can be placed.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use tokio::time::{sleep, timeout};
 
 use super::files::Files;
 use super::{MIB, wait_for_status};
+use crate::env::sim::world;
 use crate::monitor::namespace::query;
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::run::scenario;
@@ -33,6 +34,18 @@ async fn stop_a_server(cluster: &Cluster) {
 
 fn has_lost_history(cluster: &Cluster) -> bool {
     !cluster.newest(query::shortened).unwrap().is_empty()
+}
+
+/// Each refused attempt leaves useless shards on the other servers.
+#[test]
+fn an_outdated_map_sends_only_one_stripe_to_a_full_server() {
+    scenario(SHAPE, async |cluster| {
+        let files = prepare(cluster).await;
+        for number in 0..8 {
+            files.fill(&number.to_string(), MIB).await;
+        }
+        assert_eq!(world::get().marks.count("a server is full", "mount-1"), 1);
+    });
 }
 
 #[test]
