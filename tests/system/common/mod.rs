@@ -51,11 +51,16 @@ pub(crate) fn wait_until<T, E: fmt::Display>(
 ) -> T {
     let since = Instant::now();
     loop {
+        let began = Instant::now();
         match done() {
             Ok(value) => return value,
             Err(why) => assert!(since.elapsed() < at_most, "not within {at_most:?}: {what} {why}"),
         }
-        std::thread::sleep(Duration::from_millis(50));
+        // A check that starts `okapifs status` would keep half a CPU busy. Such checks become rarer
+        // during a long wait, so that other tests can use the time.
+        let pause = (began.elapsed() * 10).min(since.elapsed() / 5);
+        let pause = pause.min(at_most.saturating_sub(since.elapsed()));
+        std::thread::sleep(pause.clamp(Duration::from_millis(50), Duration::from_millis(600)));
     }
 }
 
