@@ -260,8 +260,9 @@ impl Placer {
         placement::choose_fast(&map, map.volume(wanted.volume)?, &without, id, wanted.length)
     }
 
-    /// Chooses main servers for a stripe, excluding those in `tried`. Servers that are presumed
-    /// full are included if the stripe would otherwise be narrower or could not be placed.
+    /// Chooses main servers for a stripe, excluding those in `tried`. A server that may have
+    /// regained space is included if the stripe would otherwise be narrower. One that is known to be
+    /// full is included if the stripe could not be placed without it.
     fn choose(&self, wanted: Wanted, id: StripeId, tried: &[ServerId]) -> Choice {
         let map = self.session.placement();
         let Some(volume) = map.volume(wanted.volume) else {
