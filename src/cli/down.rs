@@ -5,14 +5,15 @@ use std::path::PathBuf;
 use super::defaults;
 use crate::host::config::node_dir::NodeDir;
 use crate::host::text::print;
-use crate::node::stop;
+use crate::node::{shutdown, stop, systemd};
 use crate::tools::admin;
 use crate::tools::metrics::exporter;
 
 /// Unmount and stop all processes of a node or local cluster.
 ///
 /// Stops everything that runs from DIR, starting with the agent. No buffered data is lost. A
-/// cluster that is only seconds old first completes its metadata backup.
+/// cluster that is only seconds old first completes its metadata backup. While the machine shuts
+/// down, the command waits up to 90 s for other nodes that are shutting down to unmount.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// The directory that was given to `okapifs up` or `okapifs agent` [default: the one from
@@ -25,6 +26,11 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
     let dir = NodeDir::existing(&dir)?;
     let _lock = dir.lock()?;
     let running = dir.running().len();
+    if systemd::is_stopping()
+        && let Err(error) = shutdown::unmount_and_wait(&dir)
+    {
+        print::note(format_args!("stopping the node, although {error:#}"));
+    }
     let is_by_systemd = stop::supervision(&dir)?;
     admin::block_on(stop::units_after_backup(&dir))?;
     exporter::remove_left(&dir);

@@ -83,7 +83,22 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             "installed in {places}; next: okapifs up, init or join; where an older one runs, okapifs upgrade"
         ),
     });
+    // The file exists only where locate is installed.
+    let updatedb = root.join("etc/updatedb.conf");
+    if !arguments.remove && fs::read_to_string(&updatedb).is_ok_and(|it| !prunes_okapifs(&it)) {
+        print::note(format_args!(
+            "add fuse.okapifs to PRUNEFS in {}, or updatedb will scan the cluster daily and store its file names, even those of encrypted volumes, on this machine",
+            updatedb.display()
+        ));
+    }
     Ok(())
+}
+
+/// Returns true if this updatedb.conf(5) excludes OkapiFS mounts.
+fn prunes_okapifs(settings: &str) -> bool {
+    let lines = settings.lines().filter(|line| line.trim_start().starts_with("PRUNEFS"));
+    let mut types = lines.filter_map(|line| line.split('"').nth(1)).flat_map(str::split_whitespace);
+    types.any(|name| name.eq_ignore_ascii_case("fuse.okapifs"))
 }
 
 /// Returns the files to install. The binary comes last, so that a failed removal can be run again.

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::notify::Notifications;
 use super::ports::ANY_PORT;
-use super::{mirrors, units};
+use super::{mirrors, systemd, units};
 use crate::env::task::JoinSet;
 use crate::host::agent::daemon::Daemon;
 use crate::host::agent::notify::Notifier;
@@ -16,7 +16,7 @@ use crate::host::agent::plan::Policy;
 use crate::host::agent::{self, Config};
 use crate::host::config::address::refuse_wildcard;
 use crate::host::config::node_dir::{NodeDir, make_dir};
-use crate::host::config::{AgentFile, ConfigFile, MonitorFile, find};
+use crate::host::config::{AgentFile, ConfigFile, MonitorFile, Warnings, find};
 use crate::tools::metrics::exporter;
 
 /// Runs the agent of `dir` until `shutdown` turns true. The processes that it started keep running.
@@ -26,8 +26,8 @@ pub(crate) async fn serve(
     run_file: PathBuf,
     shutdown: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
-    let (listen, metrics) = match AgentFile::in_force(&dir.agent(), &[]) {
-        Ok((file, _)) => (file.listen, file.metrics),
+    let (listen, metrics) = match AgentFile::for_start(&dir.agent(), &[]) {
+        Ok(file) => (file.listen, file.metrics),
         Err(error) => {
             // A typo in this file must not keep the whole node from starting.
             log::error!("{error:#}; the agent uses its last valid settings");
@@ -58,6 +58,7 @@ pub(crate) async fn serve(
         alerts: Arc::clone(&notifications) as _,
         policy,
         notifier,
+        is_machine_stopping: systemd::is_stopping,
     };
     let _metrics = agent::metrics::serve(&dir.run(), "agent".to_owned(), |_| {});
     // These tasks end when this function returns.

@@ -46,6 +46,20 @@ fn is_booted() -> bool {
     Path::new(BOOTED).exists()
 }
 
+/// Returns true if systemd is shutting the machine down.
+pub(crate) fn is_stopping() -> bool {
+    // With the agent's socket, systemctl would report its own exit status to systemd.
+    match Command::new("systemctl").arg("is-system-running").env_remove("NOTIFY_SOCKET").output() {
+        Ok(output) => output.stdout == b"stopping\n",
+        Err(error) => {
+            if is_booted() {
+                log::warn!("cannot ask systemctl whether the machine is shutting down: {error}");
+            }
+            false
+        }
+    }
+}
+
 /// Reloads systemd's units, if systemd is running.
 pub(crate) fn reload() -> anyhow::Result<()> {
     if is_booted() { systemctl(&["daemon-reload"]).map(drop) } else { Ok(()) }

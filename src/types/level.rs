@@ -96,6 +96,12 @@ pub(crate) const DRIVE_LEVEL: u32 = 6;
 pub(crate) const PING_LEVEL: u32 = 6;
 /// The leader lists the files and snapshots that have data in given stripes.
 pub(crate) const HOLDERS_LEVEL: u32 = 6;
+/// A request for maintenance leaves a draining server draining.
+pub(crate) const LASTING_DRAIN_LEVEL: u32 = 6;
+/// A restricted mount keeps its subtree when that directory is renamed.
+pub(crate) const SUBTREE_LEVEL: u32 = 6;
+/// Nodes that shut down together wait for each other's mounts.
+pub(crate) const SHUTDOWN_LEVEL: u32 = 6;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

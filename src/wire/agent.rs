@@ -5,7 +5,7 @@
 //! process can then ask for "a newer start than number 5". However many peers ask, exactly one
 //! request restarts the process, and the others find that it is already newer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bincode::{Decode, Encode};
 
@@ -36,6 +36,12 @@ pub(crate) enum Request {
     /// Describe each listed process that has its inode open. For monitors. Answered by
     /// [`Response::Holders`]. Level 5.
     Holders(BTreeMap<u32, Ino>),
+    /// Ask whether the machine is shutting down and has not reported [`Self::Unmounted`] yet. For
+    /// monitors, agents and clients. Answered by [`Response::IsUnmounting`]. Level 6.
+    IsUnmounting,
+    /// The machine is shutting down, and its mounts have ended. For administrators. Answered by
+    /// [`Response::Peers`]. Level 6.
+    Unmounted,
 }
 
 /// An agent's reply to a [`Request`].
@@ -51,6 +57,10 @@ pub(crate) enum Response {
     Notified(Result<String, String>),
     /// Level 5.
     Holders(BTreeMap<u32, ProcessState>),
+    /// Level 6.
+    IsUnmounting(bool),
+    /// The `host:port` of the cluster's other agents. Level 6.
+    Peers(BTreeSet<String>),
 }
 
 /// The result of a [`Request::Restart`].

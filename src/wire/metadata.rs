@@ -211,6 +211,8 @@ pub enum Request {
     /// A server names its drive. This is not a sign that it works. Answered by [`Response::Done`].
     /// Level 6.
     DescribeDrive { server: ServerId, epoch: Epoch, drive: Drive },
+    /// An agent asks where all agents listen. Answered by [`Response::Agents`]. Level 6.
+    Agents,
 }
 
 /// A mount's new process continues the session of the process that it has replaced. The session
@@ -228,6 +230,10 @@ pub struct TakeOver {
     /// The session loses its pins with a lower generation.
     pub pins_from: u64,
 }
+
+/// The bits of the nonce that are equal in all sessions of one mount. A [`ClientInfo`] cannot
+/// identify a mount, because a later mount can have the same process ID and mountpoint.
+pub(crate) const NONCE_MOUNT_BITS: u128 = u128::MAX << 64;
 
 /// The maximum number of mutations or queries in one request.
 pub const MUTATIONS_MAX: usize = 512;
@@ -287,6 +293,8 @@ pub enum Response {
     DeletionOrders(HeartbeatReply, OpSeq),
     /// The member's new certificate, and the recovery that the monitors come from. Level 4.
     Readmitted(trust::Enrolled, Option<SignedNotice>),
+    /// The `host:port` of each agent that the leader knows, possibly more than once. Level 6.
+    Agents(Vec<String>),
 }
 
 impl Response {

@@ -18,6 +18,7 @@ tests![
     a_node_joins_with_its_stable_ipv6_address,
     a_key_that_others_can_read_causes_a_warning,
     setup_does_not_remove_the_helpers_of_the_package,
+    setup_says_how_to_keep_updatedb_out,
     the_network_hook_suspends_only_before_sleep
 ];
 
@@ -136,6 +137,18 @@ fn setup_does_not_remove_the_helpers_of_the_package() {
     for helper in ["mount", "umount", "mount.fuse", "umount.fuse"] {
         assert!(root.join(format!("sbin/{helper}.okapifs")).exists(), "{helper}");
     }
+}
+
+fn setup_says_how_to_keep_updatedb_out() {
+    let root = tempfile::tempdir().expect("temporary directory");
+    fs::create_dir(root.path().join("etc")).expect("made");
+    let advises = |settings: &str| {
+        fs::write(root.path().join("etc/updatedb.conf"), settings).expect("written");
+        let output = Command::new(OKAPIFS).args(["setup", "--root"]).arg(root.path()).output();
+        text(&output.expect("the program can be run")).contains("add fuse.okapifs to PRUNEFS")
+    };
+    assert!(advises("# PRUNEFS=\"fuse.okapifs\"\nPRUNEFS=\"nfs okapifs\"\n"));
+    assert!(!advises("PRUNEFS = \"nfs fuse.okapifs\"\n"));
 }
 
 fn the_network_hook_suspends_only_before_sleep() {

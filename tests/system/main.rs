@@ -60,6 +60,7 @@ mod restore;
 mod retention;
 mod scans;
 mod seeded;
+mod shutdown;
 mod slow_monitors;
 mod snapshot_readers;
 mod snapshots;
@@ -138,6 +139,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("snapshot_readers", snapshot_readers::TESTS),
     ("figures", figures::TESTS),
     ("machines", machines::TESTS),
+    ("shutdown", shutdown::TESTS),
     ("cli", cli::TESTS),
     ("containers", containers::plugin::TESTS),
     #[cfg(feature = "kubernetes")]

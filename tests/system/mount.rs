@@ -413,6 +413,14 @@ fn mount_and_fstab_work() {
         test "$(cat "$AT/early")" = early
         mount -s -o "config=$CONFIG,run_dir=$SBIN,nonsense" -t okapifs "$SOURCE" "$AT"
         umount "$AT"
+        # At boot, the configuration may be on a disk that is unlocked later.
+        printf '#!/bin/sh\necho starting\n' > "$SBIN/systemctl"
+        chmod +x "$SBIN/systemctl"
+        mount.okapifs "$SOURCE" "$AT" -o "config=$BIN/locked,run_dir=$SBIN"
+        rm "$SBIN/systemctl"
+        if ls "$AT" 2> /dev/null; then echo "the directory is bare"; exit 1; fi
+        ln -s "$CONFIG" "$BIN/locked"
+        timeout 60 sh -c 'until test -e "$AT/file" && umount "$AT"; do sleep 0.1; done'
         if mount -t okapifs 127.0.0.1:1:/ "$AT" -o config=/nowhere 2> "$SBIN/error"; then exit 1; fi
     "#;
     if !Path::new("/etc/fstab").exists() {

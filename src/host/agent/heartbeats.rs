@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::peers::Peers;
 use super::service::Alerts;
 use super::supervisor::Handle;
 use crate::crypto::{AuthorityError, Issued, NewKey};
@@ -78,6 +79,7 @@ pub(super) struct Heartbeats {
     pub(super) site: Box<dyn Site>,
     pub(super) alerts: Arc<dyn Alerts>,
     pub(super) handle: Handle,
+    pub(super) peers: Arc<Peers>,
     /// Where the agent listens.
     pub(super) address: SocketAddr,
 }
@@ -95,7 +97,7 @@ impl Heartbeats {
                     }
                     Err(why) => log::error!("no monitor was created to replace {lost}: {why}"),
                 },
-                Ok(None) => {}
+                Ok(None) => self.peers.refresh().await,
                 Err(why) => log::debug!("the monitors did not hear of this agent: {why}"),
             }
             tokio::time::sleep(interval).await;

@@ -26,7 +26,7 @@
 //! * [`logs`] rotates the log files.
 //! * [`starts`] stores the start numbers on disk. They are the agent's only persistent state.
 //! * `heartbeats` tells the monitors that the node is up, and creates a monitor when one is lost
-//!   elsewhere.
+//!   elsewhere. `peers` remembers where the other agents listen.
 //! * [`run`](run()) listens for requests (`service`), and [`notify`] reports to systemd.
 //!
 //! The caller knows the node's directory, and tells the agent which units the node has and how to
@@ -39,6 +39,7 @@ mod holders;
 pub(crate) mod logs;
 pub(crate) mod metrics;
 pub(crate) mod notify;
+mod peers;
 mod pidfd;
 pub(crate) mod plan;
 mod probes;

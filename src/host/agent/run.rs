@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use super::heartbeats::{Heartbeats, Site};
 use super::notify::Notifier;
+use super::peers::Peers;
 use super::plan::Policy;
 use super::service::{Alerts, Service};
 use super::starts::Starts;
@@ -39,6 +40,8 @@ pub(crate) struct Config {
     pub policy: Policy,
     /// Reports the status to the service manager.
     pub notifier: Notifier,
+    /// Asks the service manager whether the machine is shutting down. May block.
+    pub is_machine_stopping: fn() -> bool,
 }
 
 /// Why an agent cannot run.
@@ -79,17 +82,22 @@ pub(crate) async fn run(
     };
     let (supervisor, handle) = Supervisor::new(parts).map_err(RunError::Node)?;
     let name = config.credentials.identity().name.clone();
-    let service = Arc::new(Service {
-        handle: handle.clone(),
-        alerts: Arc::clone(&config.alerts),
-        node: name,
-    });
     // Notices from the monitors only concern mounts.
     let (links, _) =
         MonitorLinks::start(&config.monitors, config.credentials.clone(), Incarnation(0));
-    let name = config.credentials.identity().name.clone();
+    let links = Arc::new(links);
+    let peers = Arc::new(Peers::new(Arc::clone(&links), [config.listen, address.to_string()]));
+    let service = Arc::new(Service {
+        handle: handle.clone(),
+        alerts: Arc::clone(&config.alerts),
+        node: name.clone(),
+        peers: Arc::clone(&peers),
+        is_machine_stopping: config.is_machine_stopping,
+        has_unmounted: false.into(),
+    });
     let (site, alerts) = (config.site, config.alerts);
-    let beating = Heartbeats { site, alerts, handle: handle.clone(), address }.run(&links, &name);
+    let beating =
+        Heartbeats { site, alerts, handle: handle.clone(), peers, address }.run(&links, &name);
     ready(address, handle);
     let any = Incarnation::default();
     let serving = listener.serve(config.credentials, any, service, shutdown.clone());

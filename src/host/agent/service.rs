@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use super::holders;
+use super::peers::Peers;
 use super::supervisor::Handle;
 use crate::crypto::{Identity, Role};
 use crate::env::system::rpc;
@@ -31,6 +33,11 @@ pub(super) struct Service {
     /// The name of the agent and its node. The node's own client has this name, and may request
     /// restarts and refreshes.
     pub(super) node: String,
+    pub(super) peers: Arc<Peers>,
+    pub(super) is_machine_stopping: fn() -> bool,
+    /// Whether [`Request::Unmounted`] has arrived. The mount table cannot tell, because a mount
+    /// leaves it before saving its last writes.
+    pub(super) has_unmounted: AtomicBool,
 }
 
 impl Service {
@@ -50,6 +57,16 @@ impl Service {
                     .into_iter()
                     .filter_map(|(pid, ino)| Some((pid, holders::describe(pid, ino)?)));
                 task::blocking(|| Response::Holders(known.collect())).await.ok()
+            }
+            Request::IsUnmounting => match self.has_unmounted.load(Ordering::Relaxed) {
+                true => Some(false),
+                false => task::blocking(self.is_machine_stopping).await.ok(),
+            }
+            .map(Response::IsUnmounting),
+            Request::Unmounted => {
+                self.has_unmounted.store(true, Ordering::Relaxed);
+                self.peers.refresh().await;
+                Some(Response::Peers(self.peers.addresses()))
             }
             Request::Refresh => match self.handle.refresh().await {
                 Some(Err(why)) => return Err(Refusal::Directory(why)),
@@ -78,12 +95,16 @@ fn is_allowed(caller: &Identity, node: &str, request: &Request) -> bool {
         caller.role == Role::Client && [FIRST_MACHINE, node].contains(&&*caller.name);
     match (request, caller.role) {
         (_, Role::Server) => false,
-        (Request::Status, _) => true,
+        (Request::Status | Request::IsUnmounting, _) => true,
         (Request::Holders(_), role) => role == Role::Monitor,
         (Request::Restart { .. }, Role::Monitor) => true,
-        (Request::Restart { .. } | Request::Refresh | Request::TestNotification, _) => {
-            is_administrator
-        }
+        (
+            Request::Restart { .. }
+            | Request::Refresh
+            | Request::TestNotification
+            | Request::Unmounted,
+            _,
+        ) => is_administrator,
     }
 }
 
@@ -106,6 +127,8 @@ mod tests {
         assert!(!may(Role::Server, "server-1", &restart));
         assert!(!may(Role::Agent, "node", &restart), "agents have no business with one another");
         assert!(may(Role::Client, "laptop", &Request::Status));
+        assert!(may(Role::Client, "laptop", &Request::IsUnmounting));
+        assert!(!may(Role::Client, "laptop", &Request::Unmounted));
         assert!(!may(Role::Server, FIRST_MACHINE, &Request::Status));
         assert!(may(Role::Client, FIRST_MACHINE, &Request::Refresh));
         assert!(!may(Role::Agent, FIRST_MACHINE, &Request::Refresh));

@@ -1,6 +1,7 @@
 //! The process that serves a mount: it connects, serves, and saves the last writes.
 
 use std::cell::OnceCell;
+use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -46,7 +47,11 @@ pub(crate) fn run(request: &Request<'_>) -> anyhow::Result<()> {
 /// Starts the daemon in the background, after the checks that need no cluster.
 fn detach(request: &Request<'_>) -> anyhow::Result<()> {
     let at = fuse::usable(request.mountpoint, request.wanted())?;
-    let (cluster, _) = request.find_cluster()?;
+    let config_dir = match request.find_cluster() {
+        // The daemon gets the same error, and reports it.
+        Err(_) if request.waits_for_config(&at) => None,
+        found => Some(found?.0.config_dir),
+    };
     if let Some(seconds) = fuse::request_limit() {
         print::note(format_args!(
             "this kernel aborts the whole mount if any program waits for {seconds} s, for example for a lock: run `sysctl fs.fuse.max_request_timeout=0` before mounting to prevent that"
@@ -62,7 +67,7 @@ fn detach(request: &Request<'_>) -> anyhow::Result<()> {
         .open(&log_path)
         .with_context(|| format!("log {} cannot be written", log_path.display()))?;
     let mut command = Command::new(std::env::current_exe().context("/proc is not mounted")?);
-    command.args(request.arguments(&at, &cluster.config_dir)?).stderr(log);
+    command.args(request.arguments(&at, config_dir.as_deref())?).stderr(log);
     background::begin(&mut command).map_err(|error| match error.downcast_ref() {
         Some(background::NoStatus) => error.context(format!("see {}", log_path.display())),
         None => error,
@@ -82,14 +87,22 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
         Some(_) => request.mountpoint.to_owned(),
         None => fuse::usable(request.mountpoint, request.wanted())?,
     };
-    let (cluster, others) = request.find_cluster()?;
+    let (cluster, others) = match request.find_cluster() {
+        Err(error) if request.waits_for_config(&at) => {
+            let command = [vec![request.program()?.into()], request.arguments(&at, None)?].concat();
+            let error =
+                error.context("the configuration is unavailable (unlock and mount its disk)");
+            return retry_in_background(&error, request, &at, command);
+        }
+        found => found?,
+    };
     let (config_dir, run_dir) = (cluster.config_dir.clone(), request.run_dir()?);
     let runtime = serving_runtime()?;
     let inside = runtime.enter();
     let _answering = request.is_supervised().then(|| agent::answer(&run_dir)).transpose()?;
     task::spawn_on(runtime.handle(), agent::logs::rotate_one(default_log(&run_dir, &at)));
     let program = request.program()?;
-    let arguments = request.arguments(&at, &config_dir)?;
+    let arguments = request.arguments(&at, Some(&config_dir))?;
     let this = Predecessor::this_process(program.clone(), arguments, request.daemon.clone());
     // A keeper, a predecessor and autofs each retry by themselves.
     let may_retry = || request.launch == Launch::Background && !fuse::is_automounted(&at);
@@ -102,7 +115,7 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
             if !request.options.bg {
                 bail!("{error:#} (in /etc/fstab, the options _netdev,nofail,bg wait for it)");
             }
-            return retry_in_background(&error, request, &at, &this);
+            return retry_in_background(&error, request, &at, this.command());
         }
         connected => connected?,
     };
@@ -174,16 +187,16 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
 }
 
 /// Leaves the same state as an aborted mount: a mountpoint that fails every access, and a keeper
-/// that mounts again.
+/// that mounts again with `command`.
 fn retry_in_background(
     why: &anyhow::Error,
     request: &Request<'_>,
     at: &Path,
-    this: &Predecessor,
+    command: Vec<OsString>,
 ) -> anyhow::Result<()> {
     let kit = Descriptors { connection: fuse::reserve(&request.mount_options(at))?, state: None };
     // The keeper needs the device number only for a restart.
-    Partner::start(&mut request.orders(at, "", this.command())?.keeper(), &kit)?;
+    Partner::start(&mut request.orders(at, "", command)?.keeper(), &kit)?;
     print::line(format_args!(
         "{}{why:#}. Retrying in the background; `umount {}` cancels",
         background::NOTE,

@@ -56,6 +56,16 @@ impl Request<'_> {
         self.daemon.start.is_some()
     }
 
+    /// Returns true if the mount retries in the background even without a readable configuration.
+    /// At boot, which mount.okapifs detects, the configuration may be on a disk that is still
+    /// locked. At other times the cause is more likely a typo.
+    pub(super) fn waits_for_config(&self, at: &Path) -> bool {
+        matches!(self.launch, Launch::Detach | Launch::Background)
+            && self.options.bg
+            && std::env::var_os("OKAPIFS_AT_BOOT").is_some()
+            && !fuse::is_automounted(at)
+    }
+
     /// The states of the mountpoint that this launch accepts.
     pub(super) fn wanted(&self) -> fuse::Wanted {
         let (replace, revive) = (self.launch == Launch::Successor, self.launch == Launch::Revival);
@@ -82,10 +92,16 @@ impl Request<'_> {
 
     /// The arguments that start the same mount as [`Launch::Background`]. They name the directories
     /// that this process has found, because a search or a relative path may later lead elsewhere.
-    pub(super) fn arguments(&self, at: &Path, config_dir: &Path) -> anyhow::Result<Vec<OsString>> {
+    pub(super) fn arguments(
+        &self,
+        at: &Path,
+        config_dir: Option<&Path>,
+    ) -> anyhow::Result<Vec<OsString>> {
         let mut all: Vec<OsString> =
             vec!["mount".into(), "--foreground".into(), "--announce".into()];
-        if let Some(cluster) = direct(config_dir).to_str().or(self.cluster) {
+        if let Some(cluster) =
+            config_dir.map(direct).as_deref().and_then(Path::to_str).or(self.cluster)
+        {
             all.extend(["--cluster".into(), cluster.into()]);
         }
         if let Some(ready) = &self.daemon.run_file {
@@ -106,10 +122,10 @@ impl Request<'_> {
     }
 
     /// Returns an option with its absolute path, if it has a path that an `-o` list can express.
-    fn resolved(&self, option: &str, config_dir: &Path) -> Option<String> {
+    fn resolved(&self, option: &str, config_dir: Option<&Path>) -> Option<String> {
         let (name, _) = option.split_once('=')?;
         let path = match name {
-            "config" => config_dir,
+            "config" => config_dir?,
             "log" => self.options.log.as_deref()?,
             "run_dir" => self.options.run_dir.as_deref()?,
             _ => return None,

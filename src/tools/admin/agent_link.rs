@@ -1,16 +1,17 @@
-//! Sends requests to the agent of a node directory.
+//! Sends requests to a node's agent.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 
-use crate::crypto::Role;
+use crate::crypto::{Credentials, Role};
 use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::Connection;
 use crate::host::config::find;
 use crate::host::config::node_dir::{AGENT, NodeDir};
 use crate::types::Incarnation;
-use crate::types::level::MACHINES_LEVEL;
+use crate::types::level::{MACHINES_LEVEL, SHUTDOWN_LEVEL};
 use crate::wire;
 use crate::wire::agent::{Request, Response, UnitStatus};
 
@@ -37,12 +38,16 @@ impl AgentLink {
             .at_start()
             .await
             .context("the certificate of this client has expired or is not valid yet")?;
+        let opened = Self::open(&agent.address, &credentials).await.map(Some);
+        opened.with_context(|| format!("the agent (process {}) cannot be reached", agent.pid))
+    }
+
+    /// Connects to the agent at `host:port`.
+    pub(crate) async fn open(address: &str, credentials: &Credentials) -> anyhow::Result<Self> {
         let any = Incarnation::default();
-        let opened =
-            Connection::open(&agent.address, &credentials, Role::Agent, any, ANSWER_TIMEOUT).await;
-        let (connection, _) = opened
-            .with_context(|| format!("the agent (process {}) cannot be reached", agent.pid))?;
-        Ok(Some(Self { connection }))
+        let (connection, _) =
+            Connection::open(address, credentials, Role::Agent, any, ANSWER_TIMEOUT).await?;
+        Ok(Self { connection })
     }
 
     pub(crate) async fn status(&self) -> anyhow::Result<Vec<UnitStatus>> {
@@ -68,6 +73,28 @@ impl AgentLink {
         );
         match self.ask(&Request::TestNotification, NOTIFY_TIMEOUT).await? {
             Response::Notified(result) => result.map_err(anyhow::Error::msg),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Returns true if the agent's machine is shutting down, and its mounts still need the cluster.
+    pub(crate) async fn is_unmounting(&self) -> anyhow::Result<bool> {
+        if self.connection.level() < SHUTDOWN_LEVEL {
+            return Ok(false);
+        }
+        match self.ask(&Request::IsUnmounting, ANSWER_TIMEOUT).await? {
+            Response::IsUnmounting(answer) => Ok(answer),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Tells the agent that its machine's mounts have ended. Returns the other agents' addresses.
+    pub(crate) async fn report_unmounted(&self) -> anyhow::Result<BTreeSet<String>> {
+        if self.connection.level() < SHUTDOWN_LEVEL {
+            return Ok(BTreeSet::new());
+        }
+        match self.ask(&Request::Unmounted, ANSWER_TIMEOUT).await? {
+            Response::Peers(addresses) => Ok(addresses),
             _ => Err(unexpected()),
         }
     }

@@ -70,10 +70,18 @@ impl Machines {
     }
 
     fn okapifs(&self, number: usize) -> Command {
-        match &self.namespaces {
+        let mut command = match &self.namespaces {
             Some(net) => net.command(number, OKAPIFS),
             None => Command::new(OKAPIFS),
-        }
+        };
+        let path = std::env::var("PATH").expect("it is set");
+        command.env("PATH", format!("{}:{path}", self.programs(number).display()));
+        command
+    }
+
+    /// Returns the first directory in a machine's `PATH`. It does not exist by default.
+    pub(crate) fn programs(&self, number: usize) -> PathBuf {
+        self.scratch().join(format!("bin{number}"))
     }
 
     pub(crate) fn scratch(&self) -> &Path {

@@ -308,6 +308,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::Recovery(_)
         | Call::Describe { .. }
         | Call::DescribeDrive { .. }
+        | Call::Agents
         | Call::Readmit(_)
         | Call::MoveServer { .. }
         | Call::Join(_) => false,

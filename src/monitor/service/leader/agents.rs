@@ -101,6 +101,14 @@ impl Leadership {
         self.agent_heartbeat(agent, AgentHeartbeat { is_standby })
     }
 
+    /// Returns the agents' addresses. The monitors' agents are known even before they report.
+    pub(crate) fn agent_addresses(&self) -> Result<Vec<String>, Refusal> {
+        let monitors = query::monitors(&*self.store)?;
+        let mut addresses = self.state.lock().agents.addresses(self.clock.monotonic());
+        addresses.extend(monitors.into_iter().filter_map(|(_, monitor)| monitor.profile.agent));
+        Ok(addresses)
+    }
+
     pub(crate) fn registry(&self) -> Result<Registry, Refusal> {
         let mut registry = query::registry(&*self.store)?;
         let (now, state) = (self.clock.monotonic(), self.state.lock());

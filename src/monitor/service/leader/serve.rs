@@ -142,6 +142,7 @@ impl Leadership {
             }
             Request::NodeHeartbeat(heartbeat) => self.node_heartbeat(caller.identity(), heartbeat),
             Request::AgentReport(report) => self.agent_report(caller.identity(), report).await,
+            Request::Agents => self.agent_addresses().map(Response::Agents),
             Request::MoveServer { name, request } => {
                 self.move_server(caller.identity(), name, &request).await
             }
@@ -197,9 +198,10 @@ fn authorize(role: Role, request: &Request) -> Result<(), Refusal> {
         | Request::DescribeDrive { .. }
         | Request::Backup(_) => role == Role::Server,
         Request::Ping | Request::RenewCertificate { .. } => true,
-        Request::AgentHeartbeat(_) | Request::NodeHeartbeat(_) | Request::AgentReport(_) => {
-            role == Role::Agent
-        }
+        Request::AgentHeartbeat(_)
+        | Request::NodeHeartbeat(_)
+        | Request::AgentReport(_)
+        | Request::Agents => role == Role::Agent,
         Request::Enroll(_) => matches!(role, Role::Agent | Role::Client),
         _ => role == Role::Client,
     };

@@ -219,6 +219,7 @@ impl Leadership {
                 | Request::AgentHeartbeat(_)
                 | Request::NodeHeartbeat(_)
                 | Request::AgentReport(_)
+                | Request::Agents
                 | Request::MoveServer { .. }
                 | Request::DescribeDrive { .. }
         );
@@ -311,6 +312,10 @@ impl Leadership {
                     name: name.clone(),
                     directory: self.volume_home(path)?,
                 };
+                return self.set_client(id, &name, action).await;
+            }
+            trust::Request::ResolveSubtree { name } => {
+                let action = TrustAction::ResolveSubtree { name: name.clone() };
                 return self.set_client(id, &name, action).await;
             }
             trust::Request::RevokeToken(hash) => TrustAction::RevokeToken(hash),

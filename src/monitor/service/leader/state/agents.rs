@@ -82,6 +82,12 @@ impl Agents {
         Some(self.agents.get(machine)?.places.last()?.0.address.clone())
     }
 
+    /// Returns the addresses of the agents that are not silent.
+    pub(crate) fn addresses(&self, now: Duration) -> Vec<String> {
+        let running = self.agents.keys().filter(|machine| !self.is_silent(machine, now));
+        running.filter_map(|machine| self.address(machine)).collect()
+    }
+
     pub(crate) fn was_heard(&self, machine: &str) -> bool {
         self.agents.contains_key(machine)
     }

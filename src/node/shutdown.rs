@@ -1,0 +1,137 @@
+//! Keeps a node's monitor and servers running while other machines save their last writes.
+//!
+//! A UPS shuts all machines down at once, and their services take different times to stop. The
+//! quickest nodes would take the quorum away from the slowest one. So each node first unmounts, and
+//! then waits for the others that are shutting down to do the same. A node that waits has already
+//! told its agent that it has unmounted, so two nodes never wait for each other.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::stop;
+use crate::crypto::Credentials;
+use crate::env::task;
+use crate::host::agent::daemon::serving_runtime;
+use crate::host::agent::stages::Role;
+use crate::host::config::find;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::text::print;
+use crate::tools::admin::agent_link::AgentLink;
+
+const WAIT_MAX: Duration = Duration::from_secs(90);
+/// Another machine may begin its shutdown this much later, and is still waited for.
+const START_SKEW: Duration = Duration::from_secs(1);
+/// Another agent that does not answer within this time counts as not unmounting.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The wait continues for this long after the last "yes", so that one late answer does not end it.
+const LINGER: Duration = Duration::from_secs(2);
+const OWN_AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Stops the agent's mounts, and waits for the other machines. systemd has already stopped the
+/// mounts of fstab and of the volume plugin.
+pub(crate) fn unmount_and_wait(dir: &NodeDir) -> anyhow::Result<()> {
+    let mut mounts = dir.started();
+    mounts.retain(|(unit, _)| unit.role == Role::Mount);
+    let unmounted = stop::units(dir, mounts);
+    let runtime = serving_runtime()?;
+    let waited = task::block_on(&runtime, wait_for_peers(dir));
+    // Dropping the runtime would wait for name lookups, and the DNS server may be off already.
+    runtime.shutdown_background();
+    waited.and(unmounted)
+}
+
+async fn wait_for_peers(dir: &NodeDir) -> anyhow::Result<()> {
+    let began = Instant::now();
+    let reporting = async {
+        AgentLink::connect(dir).await?.context("the agent does not run")?.report_unmounted().await
+    };
+    let peers =
+        timeout(OWN_AGENT_TIMEOUT, reporting).await.context("the agent does not answer")??;
+    if peers.is_empty() {
+        return Ok(());
+    }
+    let credentials = find::credentials(&dir.client())?;
+    wait_until_none(began, async || {
+        let answers = join_all(peers.iter().map(|peer| is_unmounting(peer, &credentials))).await;
+        peers.iter().zip(answers).filter(|(_, yes)| *yes).map(|(peer, _)| peer.clone()).collect()
+    })
+    .await
+}
+
+async fn is_unmounting(address: &str, credentials: &Credentials) -> bool {
+    let asking = async { AgentLink::open(address, credentials).await?.is_unmounting().await };
+    match timeout(ANSWER_TIMEOUT, asking).await {
+        Ok(Ok(answer)) => answer,
+        failed => {
+            log::debug!("the agent at {address} has not answered: {failed:?}");
+            false
+        }
+    }
+}
+
+/// Polls `unmounting`, which returns the addresses of the agents that say yes.
+async fn wait_until_none(
+    began: Instant,
+    unmounting: impl AsyncFn() -> Vec<String>,
+) -> anyhow::Result<()> {
+    let (mut end, mut announced) = (began + START_SKEW, String::new());
+    loop {
+        let awaited = unmounting().await.join(", ");
+        if !awaited.is_empty() {
+            ensure!(
+                began.elapsed() < WAIT_MAX,
+                "{awaited} did not unmount within {} s; next time, stop the services there first",
+                WAIT_MAX.as_secs()
+            );
+            end = (Instant::now() + LINGER).min(began + WAIT_MAX);
+            if awaited != announced {
+                print::note(format_args!("waiting for {awaited} to unmount …"));
+                announced = awaited;
+            }
+        } else if Instant::now() >= end {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the length of the wait in milliseconds. `answer` gets the time in milliseconds, and
+    /// returns `None` if the peer is silent.
+    async fn wait(answer: fn(u128) -> Option<bool>) -> Result<u128, u128> {
+        let began = Instant::now();
+        let now = || began.elapsed().as_millis();
+        let unmounting = async || {
+            let answer = answer(now());
+            if answer.is_none() {
+                sleep(ANSWER_TIMEOUT).await;
+            }
+            Vec::from_iter((answer == Some(true)).then(|| "peer".to_owned()))
+        };
+        wait_until_none(began, unmounting).await.map(|()| now()).map_err(|_| now())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn running_and_silent_peers_delay_a_reboot_by_one_second() {
+        assert_eq!(wait(|_| Some(false)).await, Ok(1_000));
+        assert_eq!(wait(|_| None).await, Ok(1_000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_is_waited_for_even_if_it_begins_late_or_misses_an_answer() {
+        assert_eq!(wait(|now| Some((900..=15_000).contains(&now))).await, Ok(17_000));
+        assert_eq!(wait(|now| (now != 5_000).then_some(now <= 15_000)).await, Ok(17_000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_that_never_unmounts_does_not_hang_the_shutdown() {
+        assert_eq!(wait(|_| Some(true)).await, Err(90_000));
+    }
+}
