@@ -3,21 +3,25 @@
 //!
 //! It works on any filesystem, so that two filesystems can be compared. Each result is the median
 //! of three rounds. Each phase waits until the machine has finished the work left over from the
-//! previous phase.
+//! previous phase. Files are reached through descriptors, because root may run this in a directory
+//! that users can change.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown};
 use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, bail};
 use indicatif::ProgressBar;
+use rustix::fs::{AtFlags, OFlags, RenameFlags, statat};
 
 use crate::codec::buffers::Buffer;
 use crate::codec::galois::has_vectors;
-use crate::env::system::beneath::Dir;
+use crate::crypto::Cipher;
+use crate::env::system::beneath::{Dir, by_descriptor};
 use crate::host::config::find;
 use crate::host::text::{print, size};
 use crate::tools::admin::forecast::{Forecast, Work};
@@ -76,42 +80,53 @@ struct Step {
 
 /// The directory and sizes that the steps use.
 struct Bench {
-    dir: PathBuf,
+    dir: Dir,
     size_mib: u32,
     files: u32,
 }
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let bench = Bench {
-        dir: arguments.dir.join(format!(".okapifs-bench-{}", std::process::id())),
-        size_mib: arguments.size,
-        files: arguments.files,
-    };
     if !arguments.dir.is_dir() {
         bail!("{} is not a directory", arguments.dir.display());
     }
-    fs::create_dir(&bench.dir)
+    let parent = Dir::open(&arguments.dir)?;
+    let name = OsString::from(format!(".okapifs-bench-{}", std::process::id()));
+    let dir = parent
+        .make_private(&name)
         .with_context(|| format!("{} cannot be written to", arguments.dir.display()))?;
+    let bench = Bench { dir, size_mib: arguments.size, files: arguments.files };
     bench.forecast().unwrap_or_else(|error| Forecast::failed(&error)).print();
     let measured = bench.measure();
-    fs::remove_dir_all(&bench.dir)
-        .with_context(|| format!("{} cannot be removed", bench.dir.display()))?;
+    bench
+        .dir
+        .empty(&|| {})
+        .and_then(|()| parent.remove(&name, true))
+        .with_context(|| format!("{} cannot be removed", parent.path_of(&name).display()))?;
     print::table(&measured?);
     let parity = if has_vectors() { "with vector instructions" } else { "byte by byte (no AVX2)" };
     print::line(format!("\non {}; Reed-Solomon parity {parity}", processors()));
+    let has_fast_aes = Cipher::fastest() == Cipher::AesGcm;
+    if !has_fast_aes {
+        print::line(
+            "this processor lacks the instructions for AES-GCM, so connections and encrypted volumes need more CPU time",
+        );
+    }
+    if !has_fast_aes || !has_vectors() {
+        print::line("if this is a virtual machine, set its processor type to `host`");
+    }
     Ok(())
 }
 
 impl Bench {
     /// Says how much space the benchmark leaves on OkapiFS, where history may keep every round.
     fn forecast(&self) -> anyhow::Result<Forecast> {
-        let Some(volume) = showing::volume_of(&Dir::open(&self.dir)?)? else {
+        let Some(volume) = showing::volume_of(&self.dir)? else {
             return Ok(Forecast::default());
         };
         let round =
             u64::from(self.size_mib) * MIB as u64 + 2 * u64::from(self.files) * SMALL as u64;
         let work = Work::Write(volume, ROUNDS as u64 * round);
-        admin::run(&find::cluster_of(&self.dir, None)?, async |admin| {
+        admin::run(&find::cluster_of(&self.dir.path_of(""), None)?, async |admin| {
             Ok(Forecast::of(admin, work).await)
         })
     }
@@ -134,7 +149,8 @@ impl Bench {
             step("small files: read", "files/s", files, Self::read_small),
             step("tree: unpack, as tar does", "files/s", files, Self::unpack),
             step("tree: remove", "files/s", files, |bench| {
-                Ok(fs::remove_dir_all(bench.dir.join("tree"))?)
+                // This uses one thread, as `rm -r` does, and follows no link.
+                Ok(fs::remove_dir_all(by_descriptor(&bench.dir).join("tree"))?)
             }),
             step("names: create", "files/s", files, Self::create),
             step("names: stat", "files/s", files, Self::stat),
@@ -152,9 +168,8 @@ impl Bench {
             for (step, took) in steps.iter().zip(&mut took) {
                 took.push(self.time(step, &bar)?);
             }
-            ["small", "names"]
-                .iter()
-                .try_for_each(|name| fs::remove_dir_all(self.dir.join(name)))?;
+            self.dir.empty(&|| {})?;
+            self.sync()?;
         }
         bar.finish_and_clear();
         let mut rows = vec![["WHAT", "MEDIAN", "UNIT"].map(str::to_owned).to_vec()];
@@ -170,20 +185,21 @@ impl Bench {
         let since = Instant::now();
         (step.work)(self).with_context(|| format!("{} failed", step.what))?;
         let took = since.elapsed();
-        File::open(&self.dir)?.sync_all()?;
+        self.sync()?;
         // A short step leaves little background work to wait for.
         wait_for_rest(REST_TIMEOUT.min(5 * took));
         bar.inc(1);
         Ok(took)
     }
 
-    fn big(&self) -> PathBuf {
-        self.dir.join("big")
+    /// On OkapiFS, syncing a directory flushes everything; elsewhere it costs little.
+    fn sync(&self) -> anyhow::Result<()> {
+        Ok(self.dir.file("", OFlags::DIRECTORY)?.sync_all()?)
     }
 
     fn write_big(&self) -> anyhow::Result<()> {
         let mut noise = Noise::new();
-        let mut file = File::create(self.big())?;
+        let mut file = self.dir.create("big".as_ref())?;
         for _ in 0..self.size_mib {
             file.write_all(noise.next_mib())?;
         }
@@ -193,7 +209,7 @@ impl Bench {
     }
 
     fn read_big(&self) -> anyhow::Result<()> {
-        let mut file = File::open(self.big())?;
+        let mut file = self.dir.regular("big", OFlags::RDONLY)?;
         let mut buffer = vec![0; MIB];
         let mut total = 0;
         loop {
@@ -218,9 +234,10 @@ impl Bench {
     }
 
     fn read_blocks(&self, turn: u32) -> anyhow::Result<()> {
-        let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(self.big());
+        let direct = self.dir.regular("big", OFlags::DIRECT);
         // Not every filesystem supports `O_DIRECT`.
-        let file = direct.or_else(|_| File::open(self.big()).inspect(forget_cached))?;
+        let file =
+            direct.or_else(|_| self.dir.regular("big", OFlags::RDONLY).inspect(forget_cached))?;
         let mut block = Buffer::new(BLOCK);
         Ok(self.offsets(turn).try_for_each(|offset| file.read_exact_at(&mut block, offset))?)
     }
@@ -234,7 +251,7 @@ impl Bench {
     }
 
     fn write_blocks(&self) -> anyhow::Result<()> {
-        let (file, mut noise) = (File::options().write(true).open(self.big())?, Noise::new());
+        let (file, mut noise) = (self.dir.regular("big", OFlags::WRONLY)?, Noise::new());
         for offset in self.offsets(0) {
             file.write_all_at(&noise.next_mib()[..BLOCK], offset)?;
             file.sync_all()?;
@@ -243,66 +260,66 @@ impl Bench {
     }
 
     fn unpack(&self) -> anyhow::Result<()> {
-        let (owner, mut noise) = (fs::metadata(&self.dir)?, Noise::new());
+        let (owner, mut noise) = (self.dir.metadata("")?, Noise::new());
+        let tree = self.dir.ensure_dir("tree".as_ref())?;
+        let mut dir = tree.dir("")?;
         for number in 0..self.files {
-            let dir = self.dir.join(format!("tree/{}", number / FILES_PER_DIRECTORY));
             if number % FILES_PER_DIRECTORY == 0 {
-                fs::create_dir_all(&dir)?;
+                dir = tree.ensure_dir(&name(number))?;
             }
-            let mut file = File::create_new(dir.join(number.to_string()))?;
+            let mut file = dir.create(&name(number))?;
             file.write_all(&noise.next_mib()[..SMALL])?;
             file.set_modified(SystemTime::UNIX_EPOCH)?;
             fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
             file.set_permissions(fs::Permissions::from_mode(0o644))?;
         }
-        Ok(File::open(&self.dir)?.sync_all()?)
-    }
-
-    fn small(&self, number: u32) -> PathBuf {
-        self.dir.join(format!("small/{number}"))
+        self.sync()
     }
 
     fn write_small(&self) -> anyhow::Result<()> {
-        fs::create_dir(self.dir.join("small"))?;
-        let mut noise = Noise::new();
+        let (dir, mut noise) = (self.dir.ensure_dir("small".as_ref())?, Noise::new());
         for number in 0..self.files {
-            fs::write(self.small(number), &noise.next_mib()[..SMALL])?;
+            dir.create(&name(number))?.write_all(&noise.next_mib()[..SMALL])?;
         }
-        // On OkapiFS, syncing a directory flushes everything; elsewhere it costs little.
-        File::open(&self.dir)?.sync_all()?;
-        Ok(())
+        self.sync()
     }
 
     fn read_small(&self) -> anyhow::Result<()> {
+        let dir = self.dir.dir("small")?;
         for number in 0..self.files {
-            if fs::read(self.small(number))?.len() != SMALL {
+            if dir.file(name(number), OFlags::RDONLY)?.read_to_end(&mut Vec::new())? != SMALL {
                 bail!("a small file is shorter than it was");
             }
         }
         Ok(())
     }
 
-    fn name(&self, number: u32) -> PathBuf {
-        self.dir.join(format!("names/{number}"))
-    }
-
     fn create(&self) -> anyhow::Result<()> {
-        fs::create_dir(self.dir.join("names"))?;
-        (0..self.files).try_for_each(|number| Ok(File::create(self.name(number)).map(drop)?))
+        let dir = self.dir.ensure_dir("names".as_ref())?;
+        Ok((0..self.files).try_for_each(|number| dir.create(&name(number)).map(drop))?)
     }
 
     fn stat(&self) -> anyhow::Result<()> {
-        (0..self.files).try_for_each(|number| Ok(fs::metadata(self.name(number)).map(drop)?))
+        let dir = self.dir.dir("names")?;
+        let stat = |number| statat(&dir, name(number), AtFlags::SYMLINK_NOFOLLOW).map(drop);
+        Ok((0..self.files).try_for_each(stat)?)
     }
 
     fn rename(&self) -> anyhow::Result<()> {
-        let rename = |number| fs::rename(self.name(number), self.name(self.files + number));
+        let dir = self.dir.dir("names")?;
+        let rename =
+            |number| dir.rename(&name(number), &name(self.files + number), RenameFlags::empty());
         Ok((0..self.files).try_for_each(rename)?)
     }
 
     fn remove(&self) -> anyhow::Result<()> {
-        (0..self.files).try_for_each(|number| Ok(fs::remove_file(self.name(self.files + number))?))
+        let dir = self.dir.dir("names")?;
+        Ok((0..self.files).try_for_each(|number| dir.remove(&name(self.files + number), false))?)
     }
+}
+
+fn name(number: u32) -> OsString {
+    number.to_string().into()
 }
 
 /// Returns when the processors of this machine are nearly idle, or after `timeout`.
@@ -386,6 +403,18 @@ mod tests {
         let arguments = Arguments { dir: dir.path().to_owned(), size: 2, files: 3 };
         run(&arguments).expect("measured");
         assert_eq!(fs::read_dir(dir.path()).expect("read").count(), 0);
+    }
+
+    #[test]
+    fn a_directory_that_is_swapped_for_a_link_does_not_redirect_the_steps() {
+        let top = tempfile::tempdir().unwrap();
+        let root = Dir::open(top.path()).unwrap();
+        let [dir, outside] = ["bench", "outside"].map(|it| root.ensure_dir(it.as_ref()).unwrap());
+        fs::rename(root.path_of("bench"), root.path_of("moved")).unwrap();
+        std::os::unix::fs::symlink("outside", root.path_of("bench")).unwrap();
+        let bench = Bench { dir, size_mib: 1, files: 1 };
+        bench.steps().iter().try_for_each(|step| (step.work)(&bench)).unwrap();
+        assert!(outside.names().unwrap().is_empty());
     }
 
     #[test]

@@ -48,10 +48,13 @@ fn crc32c(data: &[u8]) -> u32 {
         CrcParams::new("CRC32C", 32, 0x1edc_6f41, 0xffff_ffff, true, 0xffff_ffff, 0xe306_9283)
     });
     if cfg!(debug_assertions) {
-        crc_fast::checksum_with_params(*CRC32C, data) as u32
-    } else {
-        crc_fast::crc32_iscsi(data)
+        return crc_fast::checksum_with_params(*CRC32C, data) as u32;
     }
+    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+    if let Some(crc) = super::crc_instruction::crc32c(data) {
+        return crc;
+    }
+    crc_fast::crc32_iscsi(data)
 }
 
 /// Returns the value that binds a checksum to its location: the splitmix64 finalizer over the three

@@ -7,6 +7,8 @@
 
 pub(crate) mod buffers;
 pub(crate) mod checksum;
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+mod crc_instruction;
 pub(crate) mod erasure;
 pub(crate) mod fields;
 pub(crate) mod galois;

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use rustls::client::{Resumption, WebPkiServerVerifier};
-use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
@@ -23,6 +22,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::sync::watch;
 
 use super::authority::AuthorityError;
+use super::ciphers::Cipher;
 use super::identity::{Identity, IdentityError, Role, cluster_of_authority};
 use super::request::{key_of_certificate, request_of};
 use super::token::Fingerprint;
@@ -119,7 +119,8 @@ impl Credentials {
         }
         let key_hash = key_of_certificate(&certificate)
             .ok_or(CredentialsError::Certificate(IdentityError::Unreadable))?;
-        let current = Current::new(identity.role, &authority, certificate, &key, &time)?;
+        let current =
+            Current::new(identity.role, &authority, certificate, &key, &time, Cipher::fastest())?;
         let current = RwLock::new(current);
         let (home, recovery) = (OnceLock::new(), watch::Sender::new(None));
         Ok(Self(Arc::new(Inner {
@@ -148,7 +149,8 @@ impl Credentials {
             let (old, new) = (Box::new(identity.clone()), Box::new(new));
             return Err(CredentialsError::OtherMember { old, new });
         }
-        let replacement = Current::new(identity.role, authority, certificate, key, time)?;
+        let replacement =
+            Current::new(identity.role, authority, certificate, key, time, Cipher::fastest())?;
         *current.write() = replacement;
         Ok(())
     }
@@ -223,7 +225,8 @@ impl Credentials {
         let unreadable = || CredentialsError::Authority(IdentityError::Unreadable);
         let mut roots = RootCertStore::empty();
         roots.add(self.0.authority.clone()).map_err(|_| unreadable())?;
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider());
+        let provider = Cipher::fastest().provider();
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider);
         let verifier = UndatedVerifier(verifier.build().map_err(|_| unreadable())?);
         let client = &mut self.0.current.write().client;
         Arc::make_mut(client).dangerous().set_certificate_verifier(Arc::new(verifier));
@@ -249,6 +252,7 @@ impl Current {
         certificate: CertificateDer<'static>,
         key: &PrivateKeyDer<'static>,
         time: &Arc<dyn TimeProvider>,
+        cipher: Cipher,
     ) -> Result<Self, CredentialsError> {
         let validity =
             Validity::of_certificate(&certificate).map_err(CredentialsError::Certificate)?;
@@ -256,8 +260,8 @@ impl Current {
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone()).map_err(|_| unreadable())?;
         let roots = Arc::new(roots);
-        let verifier =
-            MemberVerifier::new(Arc::clone(&roots), provider(), role).ok_or_else(unreadable)?;
+        let verifier = MemberVerifier::new(Arc::clone(&roots), cipher.provider(), role)
+            .ok_or_else(unreadable)?;
         // A joining machine has only the authority's fingerprint, so monitors also send the
         // authority's certificate.
         let chain = match role {
@@ -266,8 +270,8 @@ impl Current {
         };
         Ok(Self {
             validity,
-            server: Arc::new(server_config(verifier, chain, key.clone_key(), time)?),
-            client: Arc::new(client_config(roots, certificate, key.clone_key(), time)?),
+            server: Arc::new(server_config(verifier, chain, key.clone_key(), time, cipher)?),
+            client: Arc::new(client_config(roots, certificate, key.clone_key(), time, cipher)?),
         })
     }
 }
@@ -290,33 +294,22 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// Returns our own provider instead of the process-wide default, which any dependency could have
-/// set. AES-128 comes first, because it is as good as the others, and the fastest on CPUs with AES
-/// instructions.
-pub(super) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(CryptoProvider {
-        cipher_suites: vec![
-            ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
-            ring::cipher_suite::TLS13_AES_256_GCM_SHA384,
-            ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
-        ],
-        ..ring::default_provider()
-    })
-}
-
 fn server_config(
     verifier: MemberVerifier,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     time: &Arc<dyn TimeProvider>,
+    cipher: Cipher,
 ) -> Result<ServerConfig, CredentialsError> {
-    let mut config = ServerConfig::builder_with_details(provider(), Arc::clone(time))
+    let mut config = ServerConfig::builder_with_details(cipher.provider(), Arc::clone(time))
         .with_protocol_versions(&[&TLS13])
         .expect("the provider has suites for TLS 1.3")
         .with_client_cert_verifier(Arc::new(verifier))
         .with_single_cert(chain, key)
         .map_err(mismatch)?;
     config.send_tls13_tickets = 0;
+    // A server with fast AES-GCM lets the client choose, because the client may lack it.
+    config.ignore_client_order = cipher == Cipher::ChaCha20;
     Ok(config)
 }
 
@@ -325,8 +318,9 @@ fn client_config(
     certificate: CertificateDer<'static>,
     key: PrivateKeyDer<'static>,
     time: &Arc<dyn TimeProvider>,
+    cipher: Cipher,
 ) -> Result<ClientConfig, CredentialsError> {
-    let mut config = ClientConfig::builder_with_details(provider(), Arc::clone(time))
+    let mut config = ClientConfig::builder_with_details(cipher.provider(), Arc::clone(time))
         .with_protocol_versions(&[&TLS13])
         .expect("the provider has suites for TLS 1.3")
         .with_root_certificates(roots)
@@ -338,4 +332,41 @@ fn client_config(
 
 fn mismatch(error: rustls::Error) -> CredentialsError {
     CredentialsError::Mismatch(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::CipherSuite::{TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256};
+    use rustls::{ClientConnection, ServerConnection};
+
+    use super::Cipher::{AesGcm, ChaCha20};
+    use super::*;
+    use crate::crypto::Authority;
+
+    #[test]
+    fn a_connection_uses_chacha20_if_either_end_prefers_it() {
+        let time: Arc<dyn TimeProvider> = Arc::new(DefaultTimeProvider);
+        let ca = Authority::create(ClusterId(7), time_now(&*time)).unwrap();
+        let issued = ca.issue(Role::Server, "a", time_now(&*time)).unwrap();
+        let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
+        let authority = certificate(ca.cert_pem()).unwrap();
+        let end = |cipher| {
+            let own = certificate(&issued.cert_pem).unwrap();
+            Current::new(Role::Server, &authority, own, &key, &time, cipher).unwrap()
+        };
+        for (client, server, expected) in [
+            (AesGcm, AesGcm, TLS13_AES_128_GCM_SHA256),
+            (AesGcm, ChaCha20, TLS13_CHACHA20_POLY1305_SHA256),
+            (ChaCha20, AesGcm, TLS13_CHACHA20_POLY1305_SHA256),
+            (ChaCha20, ChaCha20, TLS13_CHACHA20_POLY1305_SHA256),
+        ] {
+            let (name, mut hello) = (Role::Server.server_name(ClusterId(7)), Vec::new());
+            ClientConnection::new(end(client).client, name).unwrap().write_tls(&mut hello).unwrap();
+            let mut accepted = ServerConnection::new(end(server).server).unwrap();
+            accepted.read_tls(&mut &hello[..]).unwrap();
+            accepted.process_new_packets().unwrap();
+            let chosen = accepted.negotiated_cipher_suite().unwrap().suite();
+            assert_eq!(chosen, expected, "{client:?} to {server:?}");
+        }
+    }
 }

@@ -8,7 +8,8 @@ use rustls::time_provider::DefaultTimeProvider;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, time_provider::TimeProvider};
 
-use super::credentials::{provider, time_now};
+use super::ciphers::Cipher;
+use super::credentials::time_now;
 use super::token::Fingerprint;
 use super::verifier::{FingerprintVerifier, find_authority};
 use super::{IdentityError, identity};
@@ -25,9 +26,10 @@ pub struct Invited {
 impl Invited {
     /// Creates a configuration that trusts the authority with this fingerprint.
     pub fn by(authority: Fingerprint) -> Self {
-        let verifier = FingerprintVerifier { authority, provider: provider() };
+        let provider = Cipher::fastest().provider();
+        let verifier = FingerprintVerifier { authority, provider: Arc::clone(&provider) };
         let mut client =
-            ClientConfig::builder_with_details(provider(), Arc::new(DefaultTimeProvider))
+            ClientConfig::builder_with_details(provider, Arc::new(DefaultTimeProvider))
                 .with_protocol_versions(&[&TLS13])
                 .expect("the provider has suites for TLS 1.3")
                 .dangerous()

@@ -23,6 +23,7 @@
 //! [`volume`] encrypts the contents of encrypted volumes.
 
 mod authority;
+mod ciphers;
 mod credentials;
 mod identity;
 mod invited;
@@ -39,6 +40,7 @@ mod verifier;
 pub(crate) mod volume;
 
 pub(crate) use authority::{Authority, AuthorityError, Issued};
+pub(crate) use ciphers::Cipher;
 pub(crate) use credentials::{Credentials, CredentialsError};
 pub use identity::Role;
 pub(crate) use identity::{Identity, IdentityError};
