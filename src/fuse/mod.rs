@@ -4,7 +4,7 @@
 //! # The life of a request
 //!
 //! A program calls `read`. The kernel queues a request on `/dev/fuse` and puts the program to
-//! sleep. One of the FUSE threads (one per core and at least two)
+//! sleep. One of the FUSE threads (one per core, from two to seven)
 //! reads the request through the `fuser` crate, which implements the protocol. `fuser` calls a
 //! method in `filesystem`. That method converts the arguments (`translate`), makes one call of
 //! `client::Fs` and turns the result into the reply. The longer handlers are in `names`, `content`,
@@ -114,6 +114,8 @@ pub use capabilities::request_limit;
 pub use connection::Connection;
 pub(crate) use handover::{Adoption, LockWait, Terms};
 pub(crate) use mount::flags_at;
+#[cfg(feature = "kubernetes")]
+pub(crate) use mount::swap;
 pub use mount::{Mount, MountFlags, MountOptions, Unmounted, device_at, reserve, unmount};
 pub use mountpoint::{
     MountError, Wanted, clear_dead, is_automounted, is_dead, is_seen, is_there, mountpoints,

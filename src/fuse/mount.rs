@@ -73,6 +73,9 @@ const IDMAP: libc::c_ulong = libc::MS_MOVE;
 /// The minimum number of FUSE threads, even on one core, because a thread may block on a page of a
 /// program's buffer.
 const THREADS_MIN: usize = 2;
+/// Each thread locks a buffer of just over 1 MiB in memory. This many fit into the usual
+/// RLIMIT_MEMLOCK of 8 MiB, which also applies to root in an unprivileged container.
+const THREADS_MAX: usize = 7;
 
 /// The source, mountpoint and options of a mount.
 #[derive(Clone, Debug)]
@@ -401,18 +404,23 @@ fn prepare(
     options: &MountOptions,
 ) -> Result<(OwnedFd, String, Connection), MountError> {
     let failed = |source| MountError::Mount { path: mountpoint.to_owned(), source };
-    let filesystem = create(device, options).map_err(|source| match source.raw_os_error() {
-        Some(libc::EPERM | libc::EACCES) => MountError::NotPermitted,
-        Some(libc::ENODEV) => MountError::NoDevice,
-        _ => failed(source),
-    })?;
+    let filesystem = create(device, options).map_err(|source| refusal(mountpoint, source))?;
     let number = number_of(&filesystem, Path::new(""), AtFlags::EMPTY_PATH).map_err(failed)?;
     let connection = Connection::of(&number).map_err(failed)?;
     Ok((filesystem, number, connection))
 }
 
-fn threads() -> usize {
-    available_parallelism().map_or(1, usize::from).max(THREADS_MIN)
+/// Explains why the kernel has refused to create or attach a filesystem.
+fn refusal(mountpoint: &Path, source: io::Error) -> MountError {
+    match source.raw_os_error() {
+        Some(libc::EPERM | libc::EACCES) => MountError::NotPermitted,
+        Some(libc::ENODEV) => MountError::NoDevice,
+        _ => MountError::Mount { path: mountpoint.to_owned(), source },
+    }
+}
+
+fn threads_for(processors: usize) -> usize {
+    processors.clamp(THREADS_MIN, THREADS_MAX)
 }
 
 fn open_device() -> Result<OwnedFd, MountError> {
@@ -441,7 +449,8 @@ pub(super) fn begin<T>(
     let (numbers, at) = ((number.to_owned(), options.numbers), options.mountpoint.clone());
     let shared =
         Arc::new(Shared::new(Arc::clone(&fs), numbers, at, Arc::clone(&notifier), invalidations));
-    let (allows_idmap, threads) = (options.flags.0 & IDMAP != 0, threads());
+    let allows_idmap = options.flags.0 & IDMAP != 0;
+    let threads = threads_for(available_parallelism().map_or(1, usize::from));
     let adapter = Adapter {
         mine: Arc::clone(&shared),
         runtime: runtime.clone(),
@@ -502,11 +511,10 @@ fn shortened(source: &str) -> String {
 
 /// Attaches a filesystem to the directory tree.
 fn attach(filesystem: &OwnedFd, mountpoint: &Path, place: Place) -> Result<(), MountError> {
-    let failed = |source| MountError::Mount { path: mountpoint.to_owned(), source };
-    let from_here = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
+    let failed = |source| refusal(mountpoint, source);
     match place {
         Place::Bare => {
-            move_mount(filesystem, "", CWD, mountpoint, from_here)
+            move_mount(filesystem, "", CWD, mountpoint, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
                 .map_err(|error| failed(error.into()))?;
         }
         Place::Dead => match attach(filesystem, mountpoint, Place::Mounted) {
@@ -518,18 +526,24 @@ fn attach(filesystem: &OwnedFd, mountpoint: &Path, place: Place) -> Result<(), M
             attached => attached?,
         },
         Place::Mounted => {
-            let older = look_at(mountpoint).map_err(failed)?;
-            let beneath = MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH
-                | MoveMountFlags::MOVE_MOUNT_BENEATH
-                | from_here;
-            move_mount(filesystem, "", &older, "", beneath).map_err(|error| match error {
-                rustix::io::Errno::INVAL => MountError::NotBeneath(mountpoint.to_owned()),
-                _ => failed(error.into()),
+            swap(filesystem, mountpoint).map_err(|error| match error.raw_os_error() {
+                Some(libc::EINVAL) => MountError::NotBeneath(mountpoint.to_owned()),
+                _ => failed(error),
             })?;
-            take_off(&older).map_err(failed)?;
         }
     }
     Ok(())
+}
+
+/// Attaches `newer` beneath the mount at `mountpoint`, and then detaches that mount. Fails with
+/// EINVAL before Linux 6.5.
+pub(crate) fn swap(newer: &OwnedFd, mountpoint: &Path) -> io::Result<()> {
+    let older = look_at(mountpoint)?;
+    let beneath = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH
+        | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH
+        | MoveMountFlags::MOVE_MOUNT_BENEATH;
+    move_mount(newer, "", &older, "", beneath)?;
+    take_off(&older)
 }
 
 /// Opens the root of the mount at `path`. The descriptor keeps referring to this mount if another
@@ -595,6 +609,18 @@ mod tests {
             assert!(flags.set(option), "{option}");
         }
         flags
+    }
+
+    #[test]
+    fn a_large_machine_locks_less_than_8_mib() {
+        assert_eq!([1, 4].map(threads_for), [2, 4]);
+        assert!(threads_for(256) * ((1 << 20) + 4096) < 8 << 20);
+    }
+
+    #[test]
+    fn a_denial_by_apparmor_names_the_container_features() {
+        let error = refusal(Path::new("/mnt"), io::Error::from_raw_os_error(libc::EACCES));
+        assert!(error.to_string().contains("fuse=1,nesting=1"), "{error}");
     }
 
     #[test]

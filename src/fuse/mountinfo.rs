@@ -42,6 +42,22 @@ impl MountEntry {
     pub(crate) fn all() -> io::Result<Vec<Self>> {
         Ok(parse(&std::fs::read("/proc/self/mountinfo")?).collect())
     }
+
+    /// Returns the mount in which `path` lies.
+    pub(crate) fn holding(path: &Path) -> io::Result<Option<Self>> {
+        let (path, mut table) = (path.canonicalize()?, Self::all()?);
+        table.retain(|entry| path.starts_with(&entry.mountpoint));
+        Ok(path.ancestors().find_map(|above| seen_at(above, table.iter().cloned())))
+    }
+
+    /// Returns true if unmounting `mountpoint` once would uncover an OkapiFS mount.
+    #[cfg(feature = "kubernetes")]
+    pub(crate) fn is_stacked_at(mountpoint: &Path) -> io::Result<bool> {
+        let mut stack = Self::all()?;
+        stack.retain(|entry| entry.mountpoint == mountpoint);
+        let Some(top) = seen_at(mountpoint, stack.iter().cloned()) else { return Ok(false) };
+        Ok(stack.iter().any(|entry| entry.id == top.parent && entry.is_okapifs()))
+    }
 }
 
 /// Returns the filesystem that is visible at `mountpoint`, if any is mounted there.
@@ -51,9 +67,7 @@ pub(crate) fn mounted_at(mountpoint: &Path) -> io::Result<Option<MountEntry>> {
 
 /// Returns the mountpoint and the device of the filesystem that holds `path`.
 pub(crate) fn disk_of(path: &Path) -> io::Result<Option<(PathBuf, String)>> {
-    let (path, table) = (path.canonicalize()?, std::fs::read("/proc/self/mountinfo")?);
-    let nearest = path.ancestors().find_map(|above| seen_at(above, parse(&table)));
-    Ok(nearest.map(|entry| (entry.mountpoint, entry.source)))
+    Ok(MountEntry::holding(path)?.map(|entry| (entry.mountpoint, entry.source)))
 }
 
 /// Returns true if a filesystem of this type is mounted at `mountpoint`, even beneath other mounts.

@@ -76,7 +76,7 @@ pub enum MountError {
     NoDevice,
     /// The caller is not root, or is root without the required capability.
     #[error(
-        "no permission to mount: run it as root (in a container: with CAP_SYS_ADMIN and /dev/fuse)"
+        "no permission to mount: run it as root (in a container: with CAP_SYS_ADMIN and /dev/fuse; on Proxmox: with the features fuse=1,nesting=1)"
     )]
     NotPermitted,
     /// The kernel refused.

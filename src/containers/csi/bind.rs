@@ -5,17 +5,15 @@ use std::path::Path;
 use std::{fs, io};
 
 use rustix::fs::CWD;
-use rustix::io::Errno;
 use rustix::mount::{
     MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount,
     open_tree, unmount,
 };
 
 use crate::env::system::beneath::Dir;
-use crate::fuse;
+use crate::fuse::{self, MountEntry};
 
-/// Mounts `dir` on `target`, with its flags already set. An older mount there is covered and not
-/// removed, so that a starting container never gets the local directory.
+/// Mounts `dir` on `target`, with its flags already set. Replaces an older mount there.
 pub(super) fn attach(dir: &Dir, target: &Path, flags: MountAttrFlags) -> io::Result<()> {
     let tree = open_tree(
         dir,
@@ -25,15 +23,38 @@ pub(super) fn attach(dir: &Dir, target: &Path, flags: MountAttrFlags) -> io::Res
             | OpenTreeFlags::AT_EMPTY_PATH,
     )?;
     set_flags(&tree, flags)?;
-    if fuse::mounted_at(target)?.is_none() {
-        fs::create_dir_all(target)?;
+    if fuse::mounted_at(target)?.is_some() {
+        return replace(&tree, target);
     }
-    let place = || move_mount(&tree, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
-    match place() {
-        // The kernel cannot cover a directory whose name has left its cache.
-        Err(Errno::NOENT) => detach(target).and_then(|()| Ok(place()?)),
-        placed => Ok(placed?),
+    fs::create_dir_all(target)?;
+    place_on_top(&tree, target)
+}
+
+/// Replaces a mount, if possible without showing the local directory to a starting container.
+///
+/// No live mount may stay beneath another one, because `k3s-killall.sh` unmounts a pod's path once
+/// and then runs `rm -rf` on it.
+fn replace(tree: &OwnedFd, target: &Path) -> io::Result<()> {
+    // Earlier releases and interrupted replacements leave stacks.
+    while MountEntry::is_stacked_at(target)? {
+        unmount_top(target)?;
     }
+    let placed = fuse::swap(tree, target).or_else(|error| match error.raw_os_error() {
+        // The kernel is older than 6.5. Nothing can be deleted through a dead mount.
+        Some(libc::EINVAL) if fuse::is_dead(target) => place_on_top(tree, target),
+        _ => Err(error),
+    });
+    placed.or_else(|error| match error.raw_os_error() {
+        // ENOENT means that the kernel cannot cover a directory whose name has left its cache.
+        Some(libc::EINVAL | libc::ENOENT) => {
+            detach(target).and_then(|()| place_on_top(tree, target))
+        }
+        _ => Err(error),
+    })
+}
+
+fn place_on_top(tree: &OwnedFd, target: &Path) -> io::Result<()> {
+    Ok(move_mount(tree, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
 /// Unmounts and removes `target`, without any request to the filesystem.
@@ -47,9 +68,13 @@ pub(super) fn remove(target: &Path) -> io::Result<()> {
 
 pub(super) fn detach(target: &Path) -> io::Result<()> {
     while fuse::is_seen(target)? {
-        unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
+        unmount_top(target)?;
     }
     Ok(())
+}
+
+fn unmount_top(target: &Path) -> io::Result<()> {
+    Ok(unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?)
 }
 
 /// Also makes the mount private, so that a mount inside one pod's volume reaches no other pod.

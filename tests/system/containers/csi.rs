@@ -222,6 +222,17 @@ fn publication(driver: &Driver) {
     assert_eq!(publish(|_| ()), Ok(()));
     assert_eq!(driver.0.run(2, "grep -c ' /mnt/one ' /proc/mounts"), "1");
     assert_eq!(driver.0.run(1, "okapifs client list | grep -c host2"), "1");
+
+    // The pod's mount is outdated but alive. After its replacement, k3s-killall.sh deletes nothing.
+    driver.0.run(
+        2,
+        "mkdir /mnt/pod; okapifs mount host1:/k/a /mnt/pod -o config=/var/lib/okapifs-csi/client",
+    );
+    assert_eq!(driver.publish("a", "/mnt/pod", |_| ()), Ok(()));
+    driver.0.run(
+        2,
+        "test /mnt/pod -ef /mnt/one && umount /mnt/pod && rm -rf /mnt/pod && test -e /mnt/one/file",
+    );
 }
 
 fn overlaps_during_an_outage(driver: &Driver) {

@@ -75,6 +75,7 @@ pub(super) fn an_exclusive_claim_fences_its_old_holders() {
     site.run(3, "cmp /mnt/x/from-2 acknowledged-2");
 
     // A dead mount is replaced for the holder's pods, but not for fenced ones.
+    site.run(3, "mount --bind /mnt/x /mnt/x");
     for host in [2, 3] {
         site.run(
             host,
@@ -84,6 +85,7 @@ pub(super) fn an_exclusive_claim_fences_its_old_holders() {
     }
     three.publish_when_free("x");
     site.run(3, "touch /mnt/x/repaired");
+    assert_eq!(site.run(3, "grep -c ' /mnt/x ' /proc/mounts"), "1", "nothing stays beneath it");
     assert_eq!(three.unpublish("x", "/mnt/x"), Ok(()));
     site.eventually(3, NOTHING_IS_LEFT);
     assert_eq!(
