@@ -12,6 +12,7 @@ use anyhow::{Context, bail, ensure};
 use parking_lot::Mutex;
 
 use super::enroll::enroll;
+use super::pool::Pool;
 use super::ports;
 use crate::crypto::Issued;
 use crate::env::system::{credentials, node};
@@ -107,8 +108,7 @@ fn write(
     credentials::save(&home.join("tls"), &enrolled.authority, issued)?;
     let domain = match domain_beside(dir, &enrolled.name)?.or(known_domain(fleet, &enrolled.name)) {
         Some(domain) => domain,
-        None if fleet.own_id == FIRST_MACHINE => free_domain(fleet, &node()?.host),
-        None => free_domain(fleet, &fleet.own_id),
+        None => new_domain(fleet)?,
     };
     let cluster = find::credentials(&dir.client())?.identity().cluster;
     let file = ServerFile::new(cluster, listen, domain, enrolled.monitors.clone());
@@ -135,6 +135,7 @@ pub(crate) fn refuse_unless_free(disk: &Path, name: &str) -> anyhow::Result<()> 
             disk.display()
         );
     }
+    ensure!(find::inode_of(disk).is_err(), "{} is on OkapiFS: name a local disk", disk.display());
     let there = disk.join(name);
     if fs::read_dir(&there).is_ok_and(|mut entries| entries.next().is_some()) {
         bail!(
@@ -148,14 +149,14 @@ pub(crate) fn refuse_unless_free(disk: &Path, name: &str) -> anyhow::Result<()> 
 
 /// Rejects a disk that another server of the node uses, or that is given twice under any path,
 /// because data that should survive the loss of a disk would be lost with it. Separate directories
-/// on the disk of the node's own directory are allowed.
+/// on the disk of the node's own directory are allowed, and so are datasets of one pool.
 pub(crate) fn refuse_taken(dir: &NodeDir, disks: &[PathBuf]) -> anyhow::Result<()> {
     let own = dir.root().ancestors().find_map(|path| fs::metadata(path).ok());
     let mut taken = Vec::new();
     for name in if dir.root().exists() { there_of(dir, Kind::Main)? } else { Vec::new() } {
         let home = dir.of(&name).canonicalize()?;
         let on = home.parent().context("a server's directory is in another")?;
-        taken.push((name, fs::metadata(on)?));
+        taken.push((name, fs::metadata(on)?, Pool::of(on)?));
     }
     let servers = if dir.root().exists() { dir.servers()? } else { Vec::new() };
     for name in servers {
@@ -171,24 +172,25 @@ pub(crate) fn refuse_taken(dir: &NodeDir, disks: &[PathBuf]) -> anyhow::Result<(
     }
     for disk in disks {
         let is = fs::metadata(disk).map_err(|error| unreadable(disk, error))?;
-        let on_same_disk = |(_, other): &&(String, Metadata)| other.dev() == is.dev();
-        let is_taken = |(_, other): &(String, Metadata)| {
+        let pool = Pool::of(disk).map_err(|error| unreadable(disk, error))?;
+        let is_taken = |other: &Metadata| {
             let is_own = own.as_ref().is_some_and(|own| own.dev() == is.dev());
             other.dev() == is.dev() && (!is_own || other.ino() == is.ino())
         };
-        if let Some((by, _)) = taken.iter().find(|other| is_taken(other)) {
+        if let Some((by, ..)) = taken.iter().find(|(_, other, _)| is_taken(other)) {
             bail!(
                 "{} is on the disk that {by} already uses: give each server a disk of its own",
                 disk.display()
             );
         }
-        if let Some((by, _)) = taken.iter().find(on_same_disk) {
+        if let Some((by, ..)) = taken.iter().find(|(.., other)| *other == pool) {
+            let place = if matches!(pool, Pool::Zfs { .. }) { "ZFS pool" } else { "disk" };
             print::note(format_args!(
-                "{} is on the same disk as {by}: they share its space, and fail together (is the disk mounted?)",
+                "{} is on the same {place} as {by}: they share its space, and fail together (is the disk mounted?)",
                 disk.display()
             ));
         }
-        taken.push((disk.display().to_string(), is));
+        taken.push((disk.display().to_string(), is, pool));
     }
     Ok(())
 }
@@ -203,7 +205,7 @@ pub(super) fn unreadable(disk: &Path, error: io::Error) -> anyhow::Error {
     error.context(format!("{} cannot be read: {advice}", disk.display()))
 }
 
-/// Returns a function that counts the node's main servers on the same filesystem as `home`. A fast
+/// Returns a function that counts the node's main servers in the same [`Pool`] as `home`. A fast
 /// server gets no share of the free space, because it shrinks when the others grow.
 pub(crate) fn sharers(home: &Path) -> anyhow::Result<Sharers> {
     let home = std::path::absolute(home)?;
@@ -214,14 +216,15 @@ pub(crate) fn sharers(home: &Path) -> anyhow::Result<Sharers> {
         if Instant::now() < expiry {
             return count;
         }
-        let own = fs::metadata(&home).map(|home| home.dev()).ok();
+        let own = Pool::of(&home).ok();
         let shares = move |other: &Path| {
-            let is_beside = Some(fs::metadata(other)?.dev()) == own;
+            let is_beside = Some(Pool::of(other)?) == own;
             Ok(is_beside && ServerFile::load(other).is_ok_and(|file| !file.removed && !file.fast))
         };
         let names = dir.servers().unwrap_or_default();
-        let sharing =
-            names.iter().filter(|it| member_disk::visit(&dir.of(it), shares).unwrap_or(false));
+        let sharing = names
+            .iter()
+            .filter(|it| member_disk::visit(&dir.of(it), shares.clone()).unwrap_or(false));
         let count = sharing.count().max(1) as u64;
         *latest.lock() = (count, Instant::now() + SHARERS_LIFETIME * names.len() as u32);
         count
@@ -248,6 +251,12 @@ pub(super) fn domain_beside(dir: &NodeDir, name: &str) -> anyhow::Result<Option<
 pub(super) fn known_domain(fleet: &Fleet, name: &str) -> Option<String> {
     let first = *fleet.machine(&fleet.own_id)?.servers.first()?;
     Some(if first.domain == first.name { name } else { &first.domain }.to_owned())
+}
+
+/// Returns a failure domain that is named after this machine, and that no server has.
+pub(super) fn new_domain(fleet: &Fleet) -> anyhow::Result<String> {
+    let name = if fleet.own_id == FIRST_MACHINE { &node()?.host } else { &fleet.own_id };
+    Ok(free_domain(fleet, name))
 }
 
 /// Returns the host name, with a number appended if another machine uses it as its domain. Many

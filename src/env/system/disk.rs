@@ -12,19 +12,22 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::fs::{Advice, SeekFrom, fadvise, seek};
+use rustix::fs::{Advice, FsWord, SeekFrom, fadvise, fstatfs, seek};
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use crate::codec::buffers::Buffer;
 use crate::env::disk::{Access, DirItem, Disk, DiskFile, DiskSpace};
 use crate::env::simulated;
 
+/// The filesystem type that statfs(2) reports for ZFS.
+const ZFS: FsWord = 0x2fc1_2fc1;
 /// Direct I/O needs an offset, a length and a buffer address that are multiples of this.
 const ALIGNMENT: usize = 4096;
 /// Shorter reads use the page cache, because read-ahead and cache hits outweigh the extra copy.
@@ -233,14 +236,10 @@ impl DiskFile for Opened {
         }
     }
 
-    fn next_data(&self, offset: u64) -> std::ops::Range<u64> {
-        // No call uses the descriptor's position.
-        match seek(&self.cached, SeekFrom::Data(offset)) {
-            Ok(start) => start..seek(&self.cached, SeekFrom::Hole(start)).unwrap_or(u64::MAX),
-            Err(rustix::io::Errno::NXIO) => u64::MAX..u64::MAX,
-            // The filesystem cannot tell, and a read will report any damage.
-            Err(_) => offset..u64::MAX,
-        }
+    fn next_data(&self, offset: u64) -> Range<u64> {
+        let found = fstatfs(&self.cached).and_then(|it| next_data(&self.cached, it.f_type, offset));
+        // After an error nothing is skipped, and a read will report any damage.
+        found.unwrap_or(offset..u64::MAX)
     }
 
     fn punch(&self, offset: u64, length: u64) -> io::Result<()> {
@@ -250,6 +249,20 @@ impl DiskFile for Opened {
             offset,
             length,
         )
+    }
+}
+
+/// Returns the first range from `offset` on that may have data. Skips no holes on ZFS, because some
+/// versions report fresh data as a hole, and a pack that seems empty is removed.
+fn next_data(file: &File, filesystem: FsWord, offset: u64) -> rustix::io::Result<Range<u64>> {
+    if filesystem == ZFS {
+        return Ok(offset..u64::MAX);
+    }
+    // No call uses the descriptor's position.
+    match seek(file, SeekFrom::Data(offset)) {
+        Ok(start) => Ok(start..seek(file, SeekFrom::Hole(start))?),
+        Err(rustix::io::Errno::NXIO) => Ok(u64::MAX..u64::MAX),
+        Err(errno) => Err(errno),
     }
 }
 
@@ -305,6 +318,13 @@ fn is_aligned(value: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn zfs_is_not_believed_when_it_reports_no_data() {
+        let file = tempfile::tempfile().unwrap();
+        assert_eq!(next_data(&file, 0, 4096), Ok(u64::MAX..u64::MAX));
+        assert_eq!(next_data(&file, ZFS, 4096), Ok(4096..u64::MAX));
+    }
 
     #[test]
     fn direct_and_cached_access_see_the_same_bytes() {
