@@ -15,7 +15,7 @@ use super::command::Outcome;
 use super::containers::{self, Checked};
 use super::inodes::At;
 use super::records::{Claim, ContainerVolume};
-use super::txn::{Txn, get, scan};
+use super::txn::{Txn, exists, get, scan};
 use super::{claim_snapshots, encryption, holds, keys, protection, query, retention};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{Ino, Limit, Timestamp, VolumeChanges, VolumeId};
@@ -58,6 +58,10 @@ pub(crate) fn list(
 
 pub(crate) fn names(read: &dyn Read) -> Result<BTreeMap<VolumeId, String>, StoreError> {
     scan(read, &keys::all::<Claim>()).map(|found| found.map(|(id, it)| (id, it.name))).collect()
+}
+
+pub(crate) fn is_claimed(read: &dyn Read, volume: VolumeId) -> Result<bool, StoreError> {
+    exists(read, &keys::claim(volume))
 }
 
 /// Checks the client's right to make a change.

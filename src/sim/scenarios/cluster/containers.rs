@@ -15,6 +15,7 @@ use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
 use crate::types::{Errno, Ino, Limit, VolumeChanges};
 use crate::wire::admin::Request;
+use crate::wire::claims;
 use crate::wire::containers::{self, Change, Settings};
 use crate::wire::events::EventKind;
 
@@ -58,5 +59,33 @@ fn an_encrypted_container_volume_is_created_grown_and_deleted_across_failovers()
         let events = cluster.admin.events(0).await.unwrap().into_iter();
         assert_eq!(events.filter(|event| event.kind == EventKind::VolumeDeleted).count(), 1);
         check_leaks(cluster).await;
+    });
+}
+
+#[test]
+fn the_status_names_a_protected_volume_whose_claim_was_deleted() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (files, admin) = (Files::on(cluster, 1), &cluster.admin);
+        files.mkdir("containers").await.unwrap();
+        let directory = files.mkdir("containers/v").await.unwrap();
+        // This waits until the monitors have the directory.
+        Files::on(cluster, 2).stat("containers/v").await.unwrap();
+        let request =
+            |change| Request::Containers(containers::Request::Change { directory, change });
+        let is_named = async || {
+            let reasons = admin.status().await.unwrap().reasons;
+            reasons.iter().any(|it| it.contains("1 deleted Kubernetes claim in /containers/v"))
+        };
+        let settings = Settings { protect_days: Some(2), ..Settings::default() };
+        admin.have_done(&request(Change::Create(settings))).await.unwrap();
+        admin.have_done(&request(Change::Delete)).await.unwrap_err();
+        let change = claims::Change::Bind("default/backup".to_owned());
+        admin.claims(claims::Request::Change { directory, change }).await.unwrap();
+        assert!(!is_named().await, "a user of Docker sees the refusal, and the claim is new");
+
+        admin.have_done(&request(Change::Delete)).await.unwrap_err();
+        assert!(is_named().await);
+        admin.ask(&Request::Protect { directory, days: 0 }).await.unwrap();
+        assert!(!is_named().await, "the advice was followed");
     });
 }

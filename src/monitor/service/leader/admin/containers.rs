@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::containers;
+use crate::monitor::namespace::{claims, containers};
 use crate::monitor::service::leader::Leadership;
 use crate::types::VolumeId;
 use crate::wire::admin::Response;
@@ -38,8 +38,12 @@ impl Leadership {
                 if let Change::Create(_) = change {
                     return self.begin_volume(directory, action).await;
                 }
+                let volume = VolumeId::of(directory);
+                if change == Change::Delete && claims::is_claimed(&*self.store, volume)? {
+                    self.state.lock().released_claims.note(volume, self.clock.monotonic());
+                }
                 self.submit_about(action).await?;
-                self.evict_recalled_holder(VolumeId::of(directory)).await?;
+                self.evict_recalled_holder(volume).await?;
                 if change == Change::ForceDelete {
                     self.give_up_key(directory)?;
                 }

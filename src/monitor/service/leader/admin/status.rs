@@ -10,12 +10,11 @@ use crate::crypto::{Identity, Role};
 use crate::monitor::counted::View;
 use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::{self, MonitorState};
+use crate::monitor::namespace::subtrees;
 use crate::monitor::raft;
 use crate::monitor::service::leader::Leadership;
 use crate::monitor::service::leader::state::walks::STATUS_PATIENCE;
-use crate::types::{
-    DiskRoom, MonitorId, MonitorRole, Program, ServerDuty, ServerId, ServerState, VolumeEntry,
-};
+use crate::types::{DiskRoom, MonitorId, MonitorRole, Program, ServerId, ServerState, VolumeEntry};
 use crate::wire::admin::{
     ClientStatus, MonitorStatus, Overview, RiseStatus, ServerStatus, Status, StatusWidth,
 };
@@ -30,7 +29,11 @@ pub(crate) const MONITOR_DOWN: Duration = Duration::from_secs(5);
 impl Leadership {
     pub(crate) async fn overview(&self, by: &Identity, node: &str) -> Result<Overview, Refusal> {
         let deadline = self.clock.monotonic() + STATUS_PATIENCE;
-        let snapshot = self.with_stripes(self.snapshot(node).await?, deadline).await?;
+        let mut snapshot = self.with_stripes(self.snapshot(node).await?, deadline).await?;
+        let policy = self.policy_of(&by.name)?;
+        if !policy.admin && !policy.subtree.is_empty() {
+            snapshot.missing_subtrees.retain(|client, _| *client == by.name);
+        }
         let (health, reasons, reason_keys) = health::judge(&snapshot);
         let Snapshot { servers, monitors, mut stripes, rebuild, mut registry, .. } = snapshot;
         if servers.iter().any(|server| server.is_away) {
@@ -52,7 +55,7 @@ impl Leadership {
             rebuild,
             balance: self.state.lock().rebuild.balance_status(self.clock.monotonic()),
         };
-        if !self.policy_of(&by.name)?.admin {
+        if !policy.admin {
             // Only administrators may list clients and tokens.
             registry.machines.retain(|_, entry| {
                 (entry.facts.tokens, entry.facts.joined_with, entry.mirrors) = Default::default();
@@ -105,6 +108,7 @@ impl Leadership {
         let stalls = self.state.lock().rebuild.stalls(self.clock.monotonic());
         let paused_rewrites = self.state.lock().paused_rewrites();
         let freeing_nothing = self.state.lock().servers.freeing_nothing();
+        let released_claims = self.state.lock().released_claims.volumes(self.clock.monotonic());
         let mirrors = query::mirrors(&*self.store)?.into_iter().map(|record| record.mirror);
         Ok(Snapshot {
             without_agent: self.without_agent(&members.machines())?,
@@ -122,8 +126,10 @@ impl Leadership {
             dropped: self.recently_dropped()?,
             freeing_nothing,
             protections: query::protections(&*self.store)?,
+            released_claims,
             overdue_mirrors: mirrors.filter(|it| it.is_overdue(self.clock.now().seconds)).collect(),
             recovery: query::recovery(&*self.store)?,
+            missing_subtrees: subtrees::missing(&*self.store)?,
             ..members
         })
     }
@@ -150,8 +156,7 @@ impl Leadership {
             true => self.estimate(not_scanning, deadline).await?.figures.stripes.unreadable,
             false => unreadable,
         };
-        let is_announced = |server: &health::Server| server.status.duty == ServerDuty::Maintenance;
-        let in_maintenance = match snapshot.servers.iter().any(is_announced) {
+        let in_maintenance = match snapshot.servers.iter().any(health::Server::may_stop) {
             true => self.estimate(in_maintenance, deadline).await?.figures,
             false => estimate.figures,
         };
@@ -285,6 +290,7 @@ impl Leadership {
                 disk: String::new(),
                 is_presumed: presumed.contains(&id) || state.servers.awaits_first_verdict(id),
                 is_away,
+                is_stop_announced: state.servers.is_stop_announced(id),
                 spares,
                 is_revoked,
             })

@@ -17,6 +17,7 @@ pub(crate) mod lock_queues;
 pub(crate) mod pins;
 pub(crate) mod policy;
 pub(crate) mod rebuild;
+pub(crate) mod released_claims;
 pub(crate) mod rewrites;
 pub(crate) mod servers;
 pub(crate) mod sessions;
@@ -44,6 +45,7 @@ use self::lock_queues::LockQueues;
 use self::pins::Pins;
 use self::policy::Restriction;
 use self::rebuild::Plan;
+use self::released_claims::ReleasedClaims;
 use self::servers::Servers;
 use self::sessions::Sessions;
 use self::snapshot_reads::SnapshotReads;
@@ -82,6 +84,7 @@ pub(crate) struct State {
     pub(crate) snapshot_reads: SnapshotReads,
     pub(crate) event_log: EventLog,
     pub(crate) loads: Loads,
+    pub(crate) released_claims: ReleasedClaims,
     /// The connection of each attached session.
     pub(crate) callers: HashMap<SessionId, Origin>,
     /// The connection on which each session made its last call. A client empties its cache before
@@ -149,6 +152,7 @@ impl State {
             snapshot_reads: SnapshotReads::new(now),
             event_log,
             loads: Loads::default(),
+            released_claims: ReleasedClaims::default(),
             callers: HashMap::new(),
             last_called: HashMap::new(),
             restricted: HashMap::new(),

@@ -1,5 +1,5 @@
-//! Warnings about old versions: history was dropped early, its protection is about to be weakened,
-//! or a mirror is overdue.
+//! Warnings about old versions: history was dropped early, its protection is about to be weakened
+//! or keeps a deleted claim's volume, or a mirror is overdue.
 
 use super::{Reason, Snapshot};
 use crate::env::steady::Aging;
@@ -10,7 +10,7 @@ use crate::wire::retention::{Protection, Weakening, time_left};
 
 /// The warning about dropped history ends this many seconds after the last drop.
 const DROP_WARNING_S: i64 = 24 * 3600;
-/// This many volumes with dropped history get a warning each. The rest share one.
+/// At most this many volumes are named for one kind of problem.
 const NAMED_MAX: usize = 5;
 
 /// A volume whose history was recently dropped early.
@@ -49,13 +49,18 @@ pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
         );
         reasons.push(Reason::warn("frees-nothing", text).about(names));
     }
-    let mut full = Vec::new();
+    let (mut full, mut unclaimed) = (Vec::new(), Vec::new());
     for protection in &snapshot.protections {
         let found = snapshot.volumes.iter().find(|volume| volume.entry.id == protection.volume);
         let Some(volume) = found else { continue };
         reasons.extend(pending(&volume.path, protection, volume.entry.width.parity));
         full.extend(volume.is_full.then_some(volume.path.as_str()));
+        let is_ending = protection.pending.iter().any(|(it, _)| *it == Weakening::Period(0));
+        if snapshot.released_claims.contains(&protection.volume) && !is_ending {
+            unclaimed.push(volume.path.as_str());
+        }
     }
+    reasons.extend((!unclaimed.is_empty()).then(|| kept_without_claim(&unclaimed)));
     if !full.is_empty() {
         let text = format!(
             "the protected snapshots of {} are not dropped early, so deleting files that they show frees no space: add a server, or run `okapifs volume unprotect VOLUME` as root on a majority of the monitors' machines",
@@ -65,6 +70,16 @@ pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
     }
     reasons.extend(snapshot.overdue_mirrors.iter().map(overdue));
     reasons
+}
+
+fn kept_without_claim(paths: &[&str]) -> Reason {
+    let text = format!(
+        "protection keeps the files of {}{} in {}: release each volume with `okapifs volume set MOUNT/VOLUME --protect off`, and give the temporary claims of backups a StorageClass without `protect`",
+        counted(paths.len() as u64, "deleted Kubernetes claim"),
+        if paths.len() > NAMED_MAX { ", for example" } else { "" },
+        listed(&paths[..paths.len().min(NAMED_MAX)])
+    );
+    Reason::warn("protected-unclaimed", text).about(paths)
 }
 
 fn overdue(Mirror { id, host, destination, copied, trouble, .. }: &Mirror) -> Reason {
@@ -101,7 +116,7 @@ fn pending(path: &str, protection: &Protection, parity: u8) -> impl Iterator<Ite
         let text = format!(
             "`{change}` is pending for the protected volume {path}, and takes effect in {left}: `okapifs volume set MOUNT{path} {undo}` cancels it"
         );
-Reason::warn("protection-pending", text).about([format!("{path} {change}")])
+        Reason::warn("protection-pending", text).about([format!("{path} {change}")])
     })
 }
 

@@ -8,6 +8,7 @@
 //! Every reason states what is wrong and what to do next. [`servers`] and [`monitors`] report
 //! single members, [`machines`] whole machines, and [`paths`] the network between them.
 
+mod clients;
 mod disks;
 mod history;
 mod machines;
@@ -35,8 +36,8 @@ use crate::types::{
     Weight,
 };
 use crate::wire::admin::{
-    MONITORS_FULL, MonitorStatus, RebuildStatus, SERVERS_FULL, ServerStatus, StripesStatus,
-    counted, listed, reason_key,
+    MONITORS_FULL, MonitorStatus, NEW_LEADER, RebuildStatus, SERVERS_FULL, ServerStatus,
+    StripesStatus, counted, listed, reason_key,
 };
 use crate::wire::machines::Machine;
 use crate::wire::metadata::Absence;
@@ -92,8 +93,12 @@ pub(crate) struct Snapshot {
     /// The names of the servers on which deleting frees nothing, although their space is needed.
     pub(crate) freeing_nothing: BTreeSet<String>,
     pub(crate) protections: Vec<Protection>,
+    /// The volumes that Kubernetes has recently tried to delete.
+    pub(crate) released_claims: BTreeSet<VolumeId>,
     pub(crate) overdue_mirrors: Vec<Mirror>,
     pub(crate) recovery: Option<Recovery>,
+    /// The clients whose subtree does not exist, each with its path.
+    pub(crate) missing_subtrees: BTreeMap<String, Vec<u8>>,
 }
 
 #[derive(Clone, Debug)]
@@ -113,6 +118,8 @@ pub(crate) struct Server {
     pub(crate) is_presumed: bool,
     /// True if the server has announced its shutdown, so that its absence needs no action.
     pub(crate) is_away: bool,
+    /// True if the server was granted maintenance during its drain.
+    pub(crate) is_stop_announced: bool,
     /// True if the server keeps all shards from before the recovery.
     pub(crate) spares: bool,
     /// Whether its certificate was revoked, so that it can never return.
@@ -128,6 +135,9 @@ pub(crate) struct Volume {
     /// The names of the rebooting servers that writers wait for, because it is full without them.
     pub(crate) awaited: Vec<String>,
 }
+
+/// The monitors cannot tell a stopped process from one that its disk keeps from answering.
+const SILENCE_ADVICE: &str = "check its log, and whether its disk is full, frozen or unplugged; start the process if it has exited";
 
 /// A problem. Its severity, kind and subjects identify it, while the figures in its text change.
 struct Reason {
@@ -187,6 +197,7 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>, BTreeSet<Strin
     reasons.extend(machines::reasons(snapshot, &all));
     reasons.extend(snapshot.backups.iter().map(|why| Reason::warn("backups", why)));
     reasons.extend(history::reasons(snapshot));
+    reasons.extend(clients::reasons(snapshot));
     reasons.sort_by_key(|reason| std::cmp::Reverse(reason.health));
     let worst = reasons.first().map_or(Health::Ok, |reason| reason.health);
     let keys = reasons.iter().flat_map(Reason::keys).collect();
@@ -410,7 +421,7 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
     if !presumed.is_empty() {
         let have = if presumed.len() == 1 { "has" } else { "have" };
         let why = format!(
-            "the monitors have a new leader, and {} {have} yet to report: more shards may be missing than shown",
+            "{NEW_LEADER}, and {} {have} yet to report: more shards may be missing than shown",
             listed(&presumed)
         );
         reasons.push(Reason::warn("new-leader", why));
