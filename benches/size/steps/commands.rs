@@ -58,7 +58,7 @@ const COMMANDS: &[(Growth, &str)] = &[
     (Linear, "restore mnt/flat --snapshot old-0 --rollback --dry-run"),
     (Constant, "diff mnt --from new"),
     (Linear, "diff mnt --from old-0"),
-    (Linear, "du mnt/small"),
+    (Constant, "du mnt/small"),
     (Linear, "du mnt"),
     (Linear, "check"),
     (Constant, "snapshot delete new mnt"),

@@ -26,7 +26,7 @@ const QUERIES: &[(Growth, &str)] = &[
     // No directory is listed twice, because the mount's cache would hold only the smaller one.
     (Linear, "dir?path=MNT/tree"),
     (Linear, "dir?path=MNT/flat&sort=size"),
-    (Linear, "sizes?path=MNT/small"),
+    (Constant, "sizes?path=MNT/small"),
     (Constant, "versions?path=MNT/vm/image"),
     (Constant, "snapshots?path=MNT/vm"),
     (Constant, "retention?path=MNT/small/file"),

@@ -548,6 +548,8 @@ fn run(seed: u64) -> usize {
             }
         }
     }
+    run.world.sweep();
+    kept::compare_with_scan(&run.world.store);
     for (name, ..) in standing {
         run.world.act(Action::DeleteSnapshot { directory: Ino::ROOT, name });
     }

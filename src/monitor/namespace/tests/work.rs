@@ -159,3 +159,19 @@ fn the_check_of_a_worn_image_is_linear_and_finds_a_wrong_reference() {
     let problems = check_in_portions(&large.store, 5000);
     assert!(problems.iter().any(|problem| problem.starts_with(&expected)), "{problems:?}");
 }
+
+#[test]
+fn du_of_a_small_directory_does_not_read_the_history_of_other_files() {
+    let [small, large] = [10, 100].map(|overwrites| {
+        let (mut world, _) = with_worn_image(overwrites);
+        let dir = world.directory(Ino::ROOT, "small");
+        let block = piece(world.create(0, dir, "file", FileKind::Regular), 0, BLOCK, 0);
+        world.write(0, &[block]);
+        world.snapshot(Ino::ROOT, "new");
+        world.write(0, &[block]);
+        let counting = Counting::new(&world.store);
+        assert_eq!(kept::history_under(&counting, dir), [(dir, BLOCK)].into());
+        counting.found.get()
+    });
+    assert_eq!(small, large);
+}

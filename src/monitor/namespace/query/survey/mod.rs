@@ -1,8 +1,9 @@
 //! Answers [surveys](crate::wire::survey), one bounded page at a time.
 //!
-//! `changes` compares two snapshots, and `sizes` adds up the files of a tree.
+//! `changes` compares two snapshots, `sizes` adds up the files of a tree, and `kept` its history.
 
 mod changes;
+mod kept;
 mod sizes;
 
 use std::ops::Range;
@@ -130,7 +131,7 @@ pub(super) fn page(
             None
         }
         Survey::Kept { top, volume } => {
-            sizes::kept(read, &mut page, (top, subtree), volume, cursor)?
+            kept::sums(read, &mut page, (top, subtree), volume, cursor)?
         }
     };
     Ok(Page { rows: page.rows, next })
