@@ -147,12 +147,16 @@ fn look_at(
         true => is_urgent || absences.lost.contains(place) || absences.leaving.contains(server),
         false => !urgent && absences.leaving.contains(server),
     };
-    let wanted: Vec<ShardId> = shards(stripe).filter(is_wanted).map(|(shard, _)| shard).collect();
-    let is_due = !wanted.is_empty() && (is_urgent || !urgent);
-    let mut unreadable = if may_be_left { away } else { missing };
+    let mut wanted = Vec::from_iter(shards(stripe).filter(is_wanted).map(|(shard, _)| shard));
+    let mut unreadable = BTreeSet::from_iter(if may_be_left { away } else { missing });
     let stopped = shards(stripe).filter(|(_, server)| absences.stopped.contains(server));
     unreadable.extend(stopped.map(|(shard, _)| shard));
-    is_due.then_some((wanted, unreadable))
+    if unreadable.len() > parity {
+        // Too few shards are left to compute any other, but a readable one can still be copied.
+        wanted.retain(|shard| !unreadable.contains(shard));
+    }
+    let is_due = !wanted.is_empty() && (is_urgent || !urgent);
+    is_due.then(|| (wanted, Vec::from_iter(unreadable)))
 }
 
 /// Returns the stripes that have two shards in one failure domain because servers changed domains,
@@ -257,6 +261,10 @@ mod tests {
         let stopped = Absences { stopped: one(2), ..both };
         let unreadable = vec![shard(0), shard(1)];
         assert_eq!(look_at(&stripe, &stopped, true), Some((vec![shard(0)], unreadable)));
+        let too_many = Absences { missed: &one(1) | &one(3), ..stopped.clone() };
+        assert_eq!(look_at(&stripe, &too_many, true), None, "one shard cannot rebuild the others");
+        let draining = Absences { leaving: one(4), ..too_many };
+        assert_eq!(look_at(&stripe, &draining, false).unwrap().0, [shard(3)]);
         let announced = Absences { missed: BTreeSet::new(), ..stopped };
         assert_eq!(look_at(&stripe, &announced, false), None, "it is to come back");
     }

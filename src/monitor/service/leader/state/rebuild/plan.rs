@@ -88,6 +88,8 @@ pub(crate) struct Plan {
     /// The missing servers and shards at the start of the pass. `losses` is their revision.
     absences: Arc<Absences>,
     losses: Option<u64>,
+    /// The servers that were missing then. Those that have returned are removed from `absences`.
+    missed_at_start: BTreeSet<ServerId>,
     turns: Turns,
     crowds: Crowds,
     /// Counts of the lost shards that no server can take.
@@ -247,11 +249,14 @@ impl Plan {
             self.turns.begin();
             self.losses = Some(losses);
             self.absences = Arc::new(absences());
+            self.missed_at_start.clone_from(&self.absences.missed);
             self.pass = Pass::Urgent(StripeId(0));
             (self.placeless.urgent, self.placeless.all) = Default::default();
             self.is_calm = true;
             self.failed.retain(|_, until| now < *until);
             self.damaged.retain(|_, (until, _)| now < *until + DAMAGED_RETRY_DELAY_MAX);
+        } else if self.losses != Some(losses) {
+            self.update_absent_servers(hosts);
         }
         let room = self.room(hosts);
         if room == 0 || is_usage_unknown(hosts) && !matches!(self.pass, Pass::Urgent(_)) {
@@ -392,9 +397,17 @@ impl Plan {
         };
     }
 
+    /// Keeps a pass that is left alone from treating a server that has returned as absent.
+    fn update_absent_servers(&mut self, hosts: &[Host]) {
+        let ids = |is_so: fn(&&Host) -> bool| hosts.iter().filter(is_so).map(|host| host.entry.id);
+        let Absences { missed, stopped, .. } = Arc::make_mut(&mut self.absences);
+        *missed = ids(|host| host.is_missed).collect();
+        *stopped = ids(|host| host.entry.state == ServerState::Down && !host.is_missed).collect();
+    }
+
     /// Returns true if another server has gone missing since the pass began.
     fn misses_another(&self, hosts: &[Host]) -> bool {
-        hosts.iter().any(|host| host.is_missed && !self.absences.missed.contains(&host.entry.id))
+        hosts.iter().any(|host| host.is_missed && !self.missed_at_start.contains(&host.entry.id))
     }
 
     /// Ends the search for degraded stripes, and begins rebalancing if that is due.

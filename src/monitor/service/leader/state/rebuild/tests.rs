@@ -354,6 +354,25 @@ fn a_newly_missing_server_restarts_the_urgent_walk_despite_flapping() {
     assert_eq!(urgency(Some(another)), Some((true, StripeId(0))));
 }
 
+#[test]
+fn no_pass_goes_on_rebuilding_the_shards_of_a_server_that_has_returned() {
+    let mut hosts = [host(1, 1), host(2, 2), host(3, 3)];
+    for earlier_passes in 0..8 {
+        let mut plan = Plan::default();
+        let outages = std::iter::repeat_n(false, earlier_passes).chain([true, false, true]);
+        for (losses, is_missed) in (0..).zip(outages) {
+            hosts[1].is_missed = is_missed;
+            // Server 3 is in maintenance, and goes down and returns with server 2.
+            hosts[2].entry.state = if is_missed { ServerState::Down } else { ServerState::Up };
+            let outage = Absences { stopped: [ServerId(3)].into(), ..away(2) };
+            let present = if is_missed { outage } else { Absences::default() };
+            let look = plan.next(at(1), &hosts, losses, || present.clone());
+            let Some(Look::For(_, assumed)) = look else { panic!("{look:?}") };
+            assert_eq!(*assumed, present, "after {earlier_passes} passes");
+        }
+    }
+}
+
 /// Finishes both walks for lost shards, and begins the scan for crowded ones if it is due.
 fn look_for_crowds(plan: &mut Plan, hosts: &[Host], now: Duration) -> Option<Look> {
     for _ in 0..2 {
