@@ -182,11 +182,19 @@ async fn look(dir: &NodeDir) -> anyhow::Result<Option<Cluster>> {
     if !scans.is_empty() {
         return Ok(Some(Cluster::Busy { work: scans.join("; "), timeout: WELL_TIMEOUT }));
     }
+    let listing = |unsure: &[String]| Cluster::Busy {
+        work: format!("the shards of {} are being listed", counted(unsure.len() as u64, "server")),
+        timeout: listing_timeout(status.stripes.total),
+    };
+    // While several servers are listing, each question about losses reads all stripes.
+    let mut unsure = admin.outlook(&[]).await?.map(|outlook| outlook.unsure).unwrap_or_default();
+    unsure.retain(|name| status.servers.iter().any(|server| server.name == *name));
+    if !unsure.is_empty() {
+        return Ok(Some(listing(&unsure)));
+    }
     let losses = admin.losses(&[]).await?;
     if !losses.unsure.is_empty() {
-        let servers = counted(losses.unsure.len() as u64, "server");
-        let work = format!("the shards of {servers} are being listed");
-        return Ok(Some(Cluster::Busy { work, timeout: listing_timeout(status.stripes.total) }));
+        return Ok(Some(listing(&losses.unsure)));
     }
     let are_all_up = status.monitors.iter().all(|monitor| monitor.state == ServerState::Up);
     // A voter may answer, and yet be too far behind to commit anything.
