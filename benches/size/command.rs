@@ -14,9 +14,10 @@ use crate::report::Figures;
 use crate::{costs, waits};
 
 pub(crate) const MIB: f64 = (1 << 20) as f64;
-/// Work that reads or copies all data stops after this time, or after this many bytes.
+/// Work that reads or copies all data stops after this time, or after this many bytes. An
+/// unoptimized build copies less, because only its counts are of interest.
 const COPY_TIME: Duration = Duration::from_secs(30);
-pub(crate) const COPY_BYTES: u64 = 1 << 30;
+const COPY_BYTES: u64 = if cfg!(debug_assertions) { 128 << 20 } else { 1 << 30 };
 /// Fewer bytes than this are background traffic, not the beginning of a copy.
 const FIRST_BYTES: u64 = 256 << 10;
 /// A check that is expected to find problems. Its path sets it apart from those that must pass.

@@ -9,7 +9,7 @@ use anyhow::{anyhow, ensure};
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::common::processes::leader_of_whole_group;
+use crate::common::processes::{leader_of_whole_group, processes};
 use crate::costs;
 
 /// The longest wait for a condition is the sum of these, because many steps do linear work.
@@ -21,6 +21,8 @@ const QUIET_TIMEOUT: Duration = Duration::from_secs(60);
 const IDLE_WINDOW: Duration = Duration::from_secs(3);
 /// A server's work can pause for this long, because it waits for its next heartbeat.
 const HEARTBEAT_GAP: Duration = Duration::from_millis(1200);
+/// This many servers keep a backup of the metadata.
+const BACKUPS: usize = 3;
 
 static STRIPES: AtomicU32 = AtomicU32::new(0);
 
@@ -67,6 +69,17 @@ impl Cluster {
     /// Waits until the monitors have finished all their background work.
     pub(crate) fn wait_until_idle(&self) -> anyhow::Result<()> {
         until("the monitors are idle", || self.is_quiet(IDLE_WINDOW))
+    }
+
+    /// Waits until enough running servers have a complete backup of the metadata. A copy reads all
+    /// records, and begins only seconds after a server with a backup has gone down.
+    pub(crate) fn wait_for_backups(&self) -> anyhow::Result<()> {
+        until("the metadata is backed up", || {
+            let has = |name: &str, file| self.root().join(name).join("backup").join(file).exists();
+            let mut running = processes(&self.root())?;
+            running.retain(|(name, _)| has(name, "metadata") && !has(name, "metadata.new"));
+            Ok(running.len() >= BACKUPS)
+        })
     }
 
     /// Gives the monitors time to finish their background work.

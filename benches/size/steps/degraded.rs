@@ -14,9 +14,7 @@ use crate::report::Growth;
 const DATA: [&str; 2] = ["shards", "packs"];
 
 pub(super) fn run(bench: &mut Bench<'_>) -> anyhow::Result<()> {
-    // With 2+1, the leader would otherwise rebuild the server's shards at once.
-    bench.cluster.run("okapifs server maintenance server-4")?;
-    stop(bench, "server-4")?;
+    begin_maintenance(bench)?;
     assess(bench, "one down", "server-4", Growth::Constant);
     bench.command("one down", "okapifs safe-to-stop server-3", Growth::Linear);
 
@@ -30,12 +28,18 @@ pub(super) fn run(bench: &mut Bench<'_>) -> anyhow::Result<()> {
 
 /// Lists the lost files and their snapshots while about half of the stripes are unreadable.
 pub(super) fn lost(bench: &mut Bench<'_>) -> anyhow::Result<()> {
-    bench.cluster.run("okapifs server maintenance server-4")?;
-    stop(bench, "server-4")?;
+    begin_maintenance(bench)?;
     stop(bench, "server-3")?;
     bench.command("two down", LIST_LOST, Growth::Linear);
     bench.cluster.start("server-3")?;
     end_maintenance(bench)
+}
+
+fn begin_maintenance(bench: &mut Bench<'_>) -> anyhow::Result<()> {
+    // With 2+1, the leader would otherwise rebuild the server's shards at once.
+    bench.cluster.run("okapifs server maintenance server-4")?;
+    stop(bench, "server-4")?;
+    bench.cluster.wait_for_backups()
 }
 
 fn end_maintenance(bench: &mut Bench<'_>) -> anyhow::Result<()> {

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use super::workloads::read_image;
 use crate::bench::Bench;
 use crate::cluster::Cluster;
-use crate::command::{COPY_BYTES, MIB};
+use crate::command::MIB;
 use crate::fill::{SNAPSHOTS, image_bytes};
 use crate::report::Growth;
 use crate::{costs, waits};
@@ -20,6 +20,8 @@ const RUNS_PER_MIB_MAX: f64 = 16.0;
 const REWRITES_MAX: u64 = 4;
 /// An allowance for the packed stripes, the log, and the filesystems' own journals.
 const OTHER_BYTES: u64 = 256 << 20;
+/// The janitor is stopped when it has moved this much.
+const MOVED_BYTES_MAX: u64 = 1 << 30;
 /// The janitor waits for files to become idle, and rests between portions.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 const STRIPES_SEARCHED_PER_SECOND: u64 = 5000;
@@ -52,7 +54,7 @@ fn defragment(bench: &mut Bench<'_>) -> anyhow::Result<()> {
                 last_put = Instant::now();
             }
             moved = bytes_stored(cluster)? - before;
-            figures.is_cut_short = moved > allowed.min(COPY_BYTES);
+            figures.is_cut_short = moved > allowed.min(MOVED_BYTES_MAX);
             // On a slow machine, the janitor can rest for longer than a pass although work is left.
             let is_idle = last_put.elapsed() > pass;
             Ok(figures.is_cut_short || (is_idle && runs(cluster)? as f64 <= runs_max))

@@ -102,9 +102,8 @@ impl Plan {
             self.with_cluster("main", stripes, build::SERVERS, report, |bench| {
                 build::run(bench)?;
                 bench.cluster.run("okapifs check")?;
-                // The servers are still making their first backups of the metadata.
-                bench.cluster.wait_until_idle()?;
                 for run in main {
+                    bench.cluster.wait_for_backups()?;
                     let outcome = run(bench);
                     bench.note(outcome);
                     build::restore_and_compare(&mut bench.cluster)?;
