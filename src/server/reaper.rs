@@ -98,6 +98,10 @@ fn delete_batch(state: &Mutex<State>, shared: &Shared) -> Option<Duration> {
         Vec::new()
     });
     let is_complete = deleted.len() == batch.len();
+    // The monitors know of a stray shard only from a listing.
+    for id in batch.iter().filter(|id| !deleted.contains(id)) {
+        shared.unlisted.lock().stored(*id);
+    }
     let mut state = state.lock();
     // A shard that could not be deleted does not block the queue: the monitors name it again.
     for id in &batch {

@@ -117,6 +117,20 @@ fn the_remains_of_a_failed_put_can_be_deleted_without_a_restart() {
 }
 
 #[test]
+fn a_shard_stays_in_the_inventory_until_its_deletion_succeeds() {
+    for (length, _) in PLACES {
+        let (disk, store) = empty_store();
+        store.put(id(1), &image(1, length)).unwrap();
+        disk.fail_after(0);
+        assert_eq!(store.delete(&[id(1)]), []);
+        disk.outlive();
+        assert_eq!(store.inventory(id(0), 9).0, [(id(1), ShardHash::default())]);
+        assert_eq!(store.delete(&[id(1)]), [id(1)]);
+        assert_eq!(store.inventory(id(0), 9).0, []);
+    }
+}
+
+#[test]
 fn a_probe_sees_past_the_page_cache_and_marks_nothing_on_a_dead_disk() {
     for errors in [DiskErrors::All, DiskErrors::Medium, DiskErrors::Reads] {
         for (count, length) in [(0, 0), (3, SMALL), (3, LARGE)] {

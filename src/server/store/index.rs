@@ -244,7 +244,7 @@ impl Index {
     }
 
     /// Returns at most `limit` shards from `from` on, and the shard where the rest begins. A
-    /// damaged shard has the zero hash.
+    /// damaged shard has the zero hash, and so has one whose deletion is unfinished.
     pub(super) fn list(
         &self,
         from: ShardId,
@@ -253,10 +253,9 @@ impl Index {
         let mut rest = self.iter_from(from);
         let portion = rest.by_ref().take(limit);
         let listed = portion
-            .filter_map(|(id, entry)| match entry.condition {
-                Condition::Whole => Some((id, entry.hash)),
-                Condition::Damaged => Some((id, ShardHash::default())),
-                Condition::Deleting => None,
+            .map(|(id, entry)| match entry.condition {
+                Condition::Whole => (id, entry.hash),
+                Condition::Damaged | Condition::Deleting => (id, ShardHash::default()),
                 Condition::Unread => unreachable!("a server must not list during its scan"),
             })
             .collect();
