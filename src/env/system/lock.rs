@@ -299,7 +299,7 @@ fn try_lock(file: &File) -> io::Result<bool> {
 }
 
 /// Returns true if [`try_lock`] would succeed, without taking the lock.
-fn is_unlocked(file: &File) -> io::Result<bool> {
+pub(crate) fn is_unlocked(file: &File) -> io::Result<bool> {
     let mut lock = whole_file();
     lock_call(file, libc::F_OFD_GETLK, &mut lock)?;
     Ok(i32::from(lock.l_type) == libc::F_UNLCK)

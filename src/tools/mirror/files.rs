@@ -31,6 +31,8 @@ pub(super) struct Files<'a> {
     pub(super) tally: Tally<'a>,
     /// Held while a large file is read.
     pub(super) large: Mutex<()>,
+    /// The copies with additional links that were kept for an original, by inode number.
+    pub(super) claimed: Mutex<HashSet<u64>>,
 }
 
 /// One name of a file, and what the destination has there.
@@ -42,10 +44,11 @@ struct Name<'a> {
 
 impl Files<'_> {
     pub(super) fn remove(&self, path: &Path) -> Result<(), PathError> {
-        match self.ledger.other_mirror(path)? {
-            Some(other) if other == path => print::note(format_args!(
-                "{} is left alone, because it is another mirror: move it out of the destination",
-                quoted(path)
+        match self.ledger.foreign_resident(path)? {
+            Some(resident) if resident.dir == path => print::note(format_args!(
+                "{} is left alone, because it is {}: move it out of the destination",
+                quoted(path),
+                resident.kind
             )),
             Some(_) => {
                 for name in self.destination.names(path)? {
@@ -53,6 +56,7 @@ impl Files<'_> {
                 }
             }
             None if self.destination.exact(path)?.is_some() => {
+                self.ledger.name_removed(path)?;
                 self.destination.set_aside(path)?;
                 self.tally.count(|report| report.removed += 1);
             }
@@ -140,7 +144,8 @@ impl Files<'_> {
             let is_shared = match name.check {
                 Check::Times => false,
                 Check::Content if self.destination.abilities.link_counts => {
-                    old.nlink() > copies().filter(|(_, it)| it.ino() == old.ino()).count() as u64
+                    let links = copies().filter(|(_, it)| it.ino() == old.ino()).count() as u64;
+                    old.nlink() > links && !self.claim(wanted.0, old)?
                 }
                 Check::Content => {
                     self.ledger.is_new(name.path)
@@ -158,6 +163,16 @@ impl Files<'_> {
             }
         }
         Ok(None)
+    }
+
+    /// Returns true if an original may keep a copy that has additional links, for example among the
+    /// replaced files. That is safe in a run that compares all files, because any other original
+    /// that shares the copy then fails to claim it, and gets a new one.
+    fn claim(&self, original: Original<'_>, copy: &Metadata) -> Result<bool, PathError> {
+        let compares_all = self.ledger.doubts().below(Path::new("")) == Some(Check::Content);
+        Ok(compares_all
+            && self.destination.has_attributes(original, copy)?
+            && self.claimed.lock().insert(copy.ino()))
     }
 
     fn has_content(
@@ -187,6 +202,9 @@ impl Files<'_> {
         name @ Name { path, old, .. }: &Name<'_>,
     ) -> Result<bool, PathError> {
         let (destination, wrote) = (self.destination, |n| self.tally.count(|it| it.bytes += n));
+        if old.is_some() {
+            self.ledger.name_replaced(path)?;
+        }
         if let Some(first) = first {
             if destination.link(first, path)? {
                 return Ok(true);

@@ -5,17 +5,22 @@
 //! made durable first, because the repair removes the evidence.
 
 use std::collections::HashSet;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{RwLock, RwLockReadGuard};
 
-use super::destination::{Destination, HOME};
+use super::destination::{Destination, HOME, Resident};
 use super::doubts::{Check, Doubts};
 use crate::env::system::beneath::PathError;
+use crate::host::text::path::quoted;
+use crate::host::text::print;
 use crate::tools::survey::diff::{Change, What};
 use crate::types::FileKind;
 use crate::wire::survey::Difference;
+
+/// This many paths of other programs are printed when they are set aside.
+const STRAYS_SHOWN: u64 = 100;
 
 pub(super) struct Ledger<'a> {
     pub(super) destination: &'a Destination<'a>,
@@ -24,16 +29,23 @@ pub(super) struct Ledger<'a> {
     expected: HashSet<&'a Path>,
     /// The paths with a directory or content that the base did not have.
     created: HashSet<&'a Path>,
+    /// The new paths at which no run has put anything.
+    vacant: HashSet<&'a Path>,
+    strays: AtomicU64,
 }
 
 impl<'a> Ledger<'a> {
     pub(super) fn new(destination: &'a Destination<'a>, doubts: Doubts) -> Self {
-        let (expected, created) = Default::default();
-        Self { destination, doubts: RwLock::new(doubts), expected, created }
+        let (expected, created, vacant, strays) = Default::default();
+        Self { destination, doubts: RwLock::new(doubts), expected, created, vacant, strays }
     }
 
     /// Learns what the destination should have from the changes since its base.
     pub(super) fn expect(&mut self, changes: &'a [Change], earlier: &Doubts) {
+        let firsts = changes.chunk_by(|one, next| one.path == next.path).map(|same| &same[0]);
+        let new = firsts.filter(|it| matches!(it.what, What::Created | What::Renamed { .. }));
+        let is_untouched = |path: &&Path| !earlier.has(path) && earlier.below(path).is_none();
+        self.vacant = new.map(|change| change.path.as_path()).filter(is_untouched).collect();
         for Change { path, what, node } in changes {
             let (path, is_file) = (path.as_path(), node.kind == FileKind::Regular);
             if *what == What::Created || is_file && *what == What::Changed(Difference::Content) {
@@ -78,6 +90,7 @@ impl<'a> Ledger<'a> {
         if !self.is_new(path) {
             self.suspect(path)?;
         }
+        self.name_replaced(path)?;
         self.destination.make_dir(path).map(|()| false)
     }
 
@@ -93,27 +106,54 @@ impl<'a> Ledger<'a> {
         Ok(())
     }
 
-    /// Returns true if the state directory in `dir` was never part of the source.
-    pub(super) fn is_foreign(&self, dir: &Path) -> bool {
-        !self.doubts().has(&dir.join(HOME))
+    /// Returns true unless a resident is the copy of a directory that the source has or had.
+    pub(super) fn is_foreign(&self, resident: &Resident, is_in_source: bool) -> bool {
+        let is_known = is_in_source || self.doubts().has(&resident.marker);
+        !is_known || self.destination.is_running(resident)
     }
 
-    /// Returns the path of another mirror that is at or below this path.
-    pub(super) fn other_mirror(&self, path: &Path) -> Result<Option<PathBuf>, PathError> {
-        if !self.destination.exact(path)?.is_some_and(|found| found.is_dir()) {
-            return Ok(None);
-        }
-        Ok(self.destination.mirrors_in(path)?.into_iter().find(|dir| self.is_foreign(dir)))
+    /// Returns a resident that must stay, at or below a path that is not a directory in the source.
+    pub(super) fn foreign_resident(&self, path: &Path) -> Result<Option<Resident>, PathError> {
+        Ok(self.destination.residents_in(path)?.into_iter().find(|it| self.is_foreign(it, false)))
     }
 
-    /// Fails if the replacement of a path would remove another mirror.
+    /// Fails if the replacement of a path would remove a resident.
     pub(super) fn may_replace(&self, path: &Path) -> Result<(), PathError> {
-        self.other_mirror(path)?.map_or(Ok(()), |other| Err(in_the_way(other)))
+        self.foreign_resident(path)?.map_or(Ok(()), |resident| Err(resident.in_the_way()))
     }
-}
 
-pub(super) fn in_the_way(path: PathBuf) -> PathError {
-    let error =
-        io::Error::other("another mirror is in its place; move that out of the destination");
-    PathError { path, error }
+    /// Names the files that the removal of a path sets aside, unless the source has removed them.
+    pub(super) fn name_removed(&self, path: &Path) -> Result<(), PathError> {
+        let mut left = vec![path.to_owned()];
+        while let Some(path) = left.pop() {
+            if !self.doubts().has(&path) {
+                self.name_stray(&path);
+            } else if self.destination.exact(&path)?.is_some_and(|found| found.is_dir()) {
+                left.extend(self.destination.names(&path)?.iter().map(|name| path.join(name)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::name_removed`], for a path that gets a new file or directory.
+    pub(super) fn name_replaced(&self, path: &Path) -> Result<(), PathError> {
+        match self.destination.exact(path)? {
+            Some(_) if self.vacant.contains(path) => self.name_stray(path),
+            Some(old) if old.is_dir() => self.name_removed(path)?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn name_stray(&self, path: &Path) {
+        let text = format!(
+            "{} does not seem to come from the source, so it moves to {HOME}/replaced, and is deleted within a week",
+            quoted(path)
+        );
+        match self.strays.fetch_add(1, Ordering::Relaxed) {
+            ..STRAYS_SHOWN => print::note(text),
+            STRAYS_SHOWN => print::note(format_args!("{text}. Look there for more such paths")),
+            _ => log::debug!("{text}"),
+        }
+    }
 }

@@ -13,7 +13,7 @@ use super::destination::{Destination, HOME};
 use super::doubts::{Check, Rename};
 use super::ledger::Ledger;
 use super::source::Source;
-use crate::env::system::beneath::PathError;
+use crate::env::system::beneath::{PathError, if_there};
 
 /// The renames of a run, in both directions.
 struct Paths<'a> {
@@ -74,6 +74,14 @@ impl<'a> Paths<'a> {
         let Some(copy) = destination.exact(from)? else {
             return ledger.suspect(&old_parent).map(|()| false);
         };
+        for resident in destination.residents_in(from)? {
+            let marker = follow(&self.forth, &resident.marker);
+            let is_in_source =
+                ledger.doubts().has(&marker) || if_there(source.at(&marker)?.metadata())?.is_some();
+            if ledger.is_foreign(&resident, is_in_source) {
+                return Ok(false);
+            }
+        }
         destination.try_name(to)?;
         if follow(&self.forth, to) == *to {
             ledger.may_replace(to)?;
@@ -125,6 +133,8 @@ pub(super) fn finish(ledger: &Ledger<'_>, targets: &[PathBuf]) -> Result<Vec<usi
         let put = |to: &Path| {
             let above = Vec::from_iter(to.ancestors().skip(1));
             above.into_iter().rev().try_for_each(|dir| ledger.ensure_dir(dir).map(drop))?;
+            ledger.may_replace(to)?;
+            ledger.name_replaced(to)?;
             destination.place(&slot, to)
         };
         let placed = number.map(|number| put(&targets[number])).transpose();

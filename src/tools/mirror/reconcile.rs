@@ -17,7 +17,7 @@ use super::destination::HOME;
 use super::doubts::Doubts;
 use super::files::Files;
 use super::job::Job;
-use super::ledger::{Ledger, in_the_way};
+use super::ledger::Ledger;
 use super::report::{Loss, Progress, Report, Tally};
 use super::source::Source;
 use super::trouble::Trouble;
@@ -41,9 +41,9 @@ impl<'a, 'b> Reconciler<'a, 'b> {
         source: &'a Source<'b>,
         ledger: &'a Ledger<'a>,
     ) -> Self {
-        let (large, directories, linked, failed) = Default::default();
+        let (large, claimed, directories, linked, failed) = Default::default();
         let (destination, tally) = (ledger.destination, Tally::new(progress));
-        let files = Files { job, destination, ledger, tally, large };
+        let files = Files { job, destination, ledger, tally, large, claimed };
         Self { source, files, directories, linked, failed }
     }
 
@@ -152,14 +152,13 @@ impl<'a, 'b> Reconciler<'a, 'b> {
     /// and those that it does not have.
     fn enter(&self, path: &Path) -> Result<(Vec<OsString>, Vec<OsString>), PathError> {
         let Files { destination, ledger, tally, .. } = &self.files;
-        let (is_top, home) = (path.as_os_str().is_empty(), path.join(HOME));
+        let is_top = path.as_os_str().is_empty();
         if ledger.ensure_dir(path)? {
             if !is_top
-                && destination.is_mirror(path)
-                && ledger.is_foreign(path)
-                && !self.exists(&home)
+                && let Some(resident) = destination.resident(path)
+                && ledger.is_foreign(&resident, self.exists(&resident.marker))
             {
-                return Err(in_the_way(path.to_owned()));
+                return Err(resident.in_the_way());
             }
             destination.restrict(self.source.at(path)?, path)?;
             ledger.check_expected(path)?;

@@ -93,6 +93,27 @@ pub(super) fn a_mirror_inside_another_is_refused_or_left_alone() {
     assert_mirrored(&source, &copy);
 }
 
+pub(super) fn a_mirror_spares_servers_and_nodes_and_names_other_files() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (source, copy) = prepare(&cluster, "mkdir dir old; touch dir/file old/own");
+    mirror(&source, &copy, &[]);
+    shell(&copy, &format!("{OKAPIFS} init node; mv node/server-1 dir; touch notes new old/stray"));
+    shell(&source, "rm -r old; echo 1 > new; mv dir renamed");
+    let said = mirror(&source, &copy, &["--verify"]);
+    for kept in ["dir/server-1", "node"] {
+        assert!(said.contains(&format!("{kept} is left alone")), "{said}");
+    }
+    let is_named = |path| said.contains(&format!("{path} does not seem to come from the source"));
+    assert!(["notes", "new", "old/stray"].into_iter().all(is_named), "{said}");
+    assert!(!is_named("old/own"), "{said}");
+
+    // A running server is not mistaken for the copy of a source directory with the same names.
+    shell(&cluster.root(), &format!("ln -f server-1/lock {}/dir/server-1", copy.display()));
+    shell(&source, "mkdir -p dir/server-1; touch dir/server-1/server.toml");
+    mirror_fails(&source, &copy, &[], "an OkapiFS server is in its place");
+    shell(&copy, "test -s dir/server-1/server.toml -a -d node/ca -a -f renamed/file");
+}
+
 pub(super) fn a_second_run_names_the_first() {
     let cluster = Cluster::new(3, 2, 1);
     let (source, copy) = prepare(&cluster, "echo one > file");

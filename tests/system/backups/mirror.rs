@@ -83,6 +83,15 @@ pub(super) fn a_lost_base_or_verify_finds_every_difference() {
     assert_mirrored(&source, &copy);
     assert_eq!(shell(&victim, "ls"), "", "a symbolic link was followed");
 
+    // A link among the replaced files needs no new copy, but a link between two originals does.
+    shell(&source, "ln dir/file link; cp -p link twin");
+    mirror(&source, &copy, &[]);
+    shell(&source, "rm link");
+    mirror(&source, &copy, &[]);
+    assert!(mirror(&source, &copy, &["--verify"]).contains(" 0 copied"));
+    shell(&copy, "ln -f dir/file twin");
+    assert!(mirror(&source, &copy, &["--verify"]).contains(" 1 copied"));
+
     shell(&copy, "rm -r *");
     mirror(&source, &copy, &[]);
     assert_mirrored(&source, &copy);

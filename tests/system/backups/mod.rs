@@ -33,6 +33,7 @@ tests![
     identity::a_copy_of_a_mirror_gets_its_own_record,
     identity::a_host_name_does_not_identify_a_mirror,
     identity::a_mirror_inside_another_is_refused_or_left_alone,
+    identity::a_mirror_spares_servers_and_nodes_and_names_other_files,
     identity::a_second_run_names_the_first,
     identity::mistakes_in_a_schedule_show_in_the_status,
     sources::no_user_or_mount_stops_the_rest_of_a_mirror,

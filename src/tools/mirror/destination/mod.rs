@@ -10,6 +10,7 @@
 //! |---|---|
 //! | [`home`] | the state directory and its lock |
 //! | [`names`], [`spellings`], [`staging`] | finds, creates, moves and removes names |
+//! | [`residents`] | recognizes other mirrors, servers and nodes |
 //! | [`copies`], [`content`] | compares and writes files |
 //! | [`attributes`], [`rights`] | owners, modes, extended attributes and times |
 //! | [`replaced`], [`room`] | keeps old versions, and deletes them for space |
@@ -26,12 +27,14 @@ mod copies;
 mod home;
 mod names;
 mod replaced;
+mod residents;
 mod rights;
 mod room;
 mod spellings;
 mod staging;
 
 pub(super) use home::{HOME, InUse, is_content, peek};
+pub(super) use residents::Resident;
 pub(super) use room::Neighbours;
 
 use std::fs::File;

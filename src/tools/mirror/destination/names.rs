@@ -3,14 +3,14 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::Metadata;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 
 use rustix::io::Errno;
 
 use super::Destination;
 use super::calls::{is_full, stored, sync_dir};
-use super::home::{HOME, is_content, state_in};
+use super::home::{HOME, is_content};
 use super::staging::must_list;
 use crate::env::system::beneath::{Dir, PathError, hidden_name, if_missing};
 use crate::tools::mirror::doubts::Check;
@@ -81,26 +81,6 @@ impl Destination<'_> {
             // The filesystem rejects this name.
             (Err(_), false) => Ok(None),
         }
-    }
-
-    pub(in crate::tools::mirror) fn is_mirror(&self, dir: &Path) -> bool {
-        state_in(&self.root, dir).is_some()
-    }
-
-    /// Returns the directories at or below this one that hold a mirror, outer ones first.
-    pub(in crate::tools::mirror) fn mirrors_in(
-        &self,
-        top: &Path,
-    ) -> Result<Vec<PathBuf>, PathError> {
-        let (mut left, mut found) = (vec![top.to_owned()], Vec::new());
-        while let Some(dir) = left.pop() {
-            self.root.dir(&dir)?.each_name(|name, is_directory| match is_directory {
-                true if name == HOME && self.is_mirror(&dir) => found.push(dir.clone()),
-                true => left.push(dir.join(name)),
-                false => {}
-            })?;
-        }
-        Ok(found)
     }
 
     /// Makes the changes of a directory's entries durable.
