@@ -3,6 +3,7 @@
 
 use std::ffi::OsStr;
 use std::fmt::Display;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use crate::wire::admin::counted;
 
 /// The maximum number of paths in the response to a restore.
 const LINES_MAX: usize = 20;
+const VOLUME: &str = "user.okapifs.volume";
 
 #[derive(serde::Deserialize)]
 pub(super) struct Change {
@@ -119,7 +121,15 @@ pub(super) async fn delete(app: Shared, Json(change): Json<Change>) -> Answer {
     let delete = |target: &Target, tell: Tell<'_>| {
         let ((parent, name), done) = (target.parent()?, AtomicU64::new(1));
         refuse_volumes(&parent, name)?;
-        parent.remove_all(name, &|| {
+        // A user may move a volume into the tree meanwhile.
+        let own = parent.number("", VOLUME)?;
+        let check = |dir: &Dir| match dir.number("", VOLUME)? == own {
+            true => Ok(()),
+            false => {
+                Err(dir.error("")(io::Error::other("it is a volume: move it out, and try again")))
+            }
+        };
+        parent.remove_all_checked(name, &check, &|| {
             tell(&format_args!(
                 "{} deleted",
                 counted(done.fetch_add(1, Ordering::Relaxed), "file")
@@ -134,7 +144,7 @@ pub(super) async fn delete(app: Shared, Json(change): Json<Change>) -> Answer {
 /// retention that was promised for its parent does not apply. Also, the deletion would empty the
 /// volume before it failed to remove it.
 fn refuse_volumes(parent: &Dir, name: &OsStr) -> Result<(), Failure> {
-    let volume = |below: &Path| parent.number(below, "user.okapifs.volume");
+    let volume = |below: &Path| parent.number(below, VOLUME);
     let own = volume(Path::new(""))?;
     let mut left = Vec::from_iter(parent.metadata(name)?.is_dir().then(|| PathBuf::from(name)));
     while let Some(below) = left.pop() {

@@ -8,6 +8,7 @@ use anyhow::{Context, ensure};
 
 use super::new_server;
 use crate::crypto::{Issued, NewKey};
+use crate::env::system::beneath::{Dir, by_descriptor};
 use crate::env::system::{ReservedPort, credentials};
 use crate::host::config::find::{self, Cluster};
 use crate::host::config::node_dir::make_dir;
@@ -41,7 +42,6 @@ pub(crate) async fn create(
         Some(disk) => disk,
         None => make_dir(Path::new(DEFAULT_DIR), 0o700).map(|()| Path::new(DEFAULT_DIR))?,
     };
-    ensure!(find::inode_of(disk).is_err(), "{} is on OkapiFS: name a local disk", disk.display());
     let (home, admin) = (dir.path(), Admin::connect_at(cluster, LENDING_LEVEL).await?);
     new_server::put_on_disk(home, disk)?;
     let key = NewKey::generate().context("no key can be made")?;
@@ -106,10 +106,11 @@ pub(crate) async fn drain(cluster: &Cluster, dir: &LentDir) -> anyhow::Result<()
 pub(crate) async fn take_away(dir: &LentDir) -> anyhow::Result<()> {
     let Ok(there) = dir.path().canonicalize() else { return Ok(()) };
     let failed = || format!("{} cannot be removed: remove it by hand", there.display());
-    let mut entries = fs::read_dir(&there).with_context(failed)?;
-    let never_ran = entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "tls"));
+    // The directory may be in a user's home, so the checks and the removal use one descriptor.
+    let home = Dir::open(&there).with_context(failed)?;
+    let never_ran = home.names().with_context(failed)?.iter().all(|(name, _)| name == "tls");
     ensure!(
-        never_ran || ServerFile::load(&there).is_ok_and(|file| file.removed),
+        never_ran || ServerFile::load(&by_descriptor(&home)).is_ok_and(|file| file.removed),
         "{} has no {}, but the cluster may still need its data: put that file back, or drain and remove the server, and then delete the directory and the link {}",
         there.display(),
         ServerFile::NAME,
@@ -118,5 +119,7 @@ pub(crate) async fn take_away(dir: &LentDir) -> anyhow::Result<()> {
     ensure!(dir.has_ended().await, "its server does not stop: see {}", there.join("log").display());
     // Remove the link first, because a server that has just stopped may still write its
     // configuration through it.
-    fs::remove_file(dir.path()).and_then(|()| fs::remove_dir_all(&there)).with_context(failed)
+    fs::remove_file(dir.path()).with_context(failed)?;
+    home.empty(&|| {}).with_context(failed)?;
+    fs::remove_dir(&there).with_context(failed)
 }

@@ -115,9 +115,10 @@ pub(crate) fn rescue(servers: &[PathBuf], options: &[&str], out: &Path) -> (Opti
     (output.status.code(), text(&output))
 }
 
-/// Flips a bit in the sixth block of each large shard's data.
+/// Flips a bit at the same place in each large shard's data.
 fn damage_large_shards(server: &Path) {
-    const LARGE: u64 = 4 << 20;
+    // A slow copy may fill no stripe completely.
+    const LARGE: u64 = 512 << 10;
     let list = success(Command::new("find").arg(server.join("shards")).args(["-name", "*.shard"]));
     for path in list.lines() {
         let file = File::options().read(true).write(true).open(path).expect("opened");

@@ -305,8 +305,8 @@ impl AsFd for Dir {
 
 /// Returns a `/proc` path to exactly this open inode, for calls that do not accept a
 /// [handle](Dir::handle).
-pub(crate) fn by_descriptor(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+pub(crate) fn by_descriptor(file: &impl AsFd) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 
 /// Returns a random hidden file name that is unique across machines.

@@ -72,9 +72,10 @@ pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
 
 fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let temporary = temporary_path(path)?;
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
-    // A temporary file left by a crash keeps its old mode, and the umask may have cleared bits.
+    // A crash may have left this name, or another user may have made it a link to any file.
+    remove_if_exists(&temporary)?;
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+    // The umask may have cleared bits.
     file.set_permissions(std::fs::Permissions::from_mode(mode))?;
     if mode == SECRET && file.metadata()?.permissions().mode() & 0o077 != 0 {
         log::warn!(
@@ -116,6 +117,14 @@ mod tests {
         let mode = std::fs::metadata(&path).expect("there").permissions().mode();
         assert_eq!(mode & 0o7777, SECRET);
         assert_eq!(std::fs::read_dir(dir.path()).expect("listed").count(), 1);
+    }
+
+    #[test]
+    fn a_link_at_the_temporary_name_is_not_followed() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        std::os::unix::fs::symlink("other", dir.path().join("key.tmp")).expect("linked");
+        write_atomic(&dir.path().join("key"), b"secret", SECRET).expect("written");
+        assert!(!dir.path().join("other").exists());
     }
 
     #[test]

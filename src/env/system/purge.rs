@@ -21,9 +21,19 @@ type Check<'a> = &'a (dyn Fn(&Dir) -> Result<(), PathError> + Sync);
 impl Dir {
     /// Removes a name recursively.
     pub(crate) fn remove_all(&self, name: &OsStr, removed: Removed) -> Result<(), PathError> {
+        self.remove_all_checked(name, &|_| Ok(()), removed)
+    }
+
+    /// Like [`Self::remove_all`], with the check of [`Self::empty_checked`].
+    pub(crate) fn remove_all_checked(
+        &self,
+        name: &OsStr,
+        check: Check,
+        removed: Removed,
+    ) -> Result<(), PathError> {
         let is_directory = self.metadata(name)?.is_dir();
         if is_directory {
-            enter(self, name, self.metadata("")?.dev())?.empty(removed)?;
+            enter(self, name, self.metadata("")?.dev())?.empty_checked(check, removed)?;
         }
         self.remove(name, is_directory)
     }

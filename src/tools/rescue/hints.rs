@@ -40,11 +40,7 @@ fn files(stripes: impl Iterator<Item = (StripeId, Vec<StripePiece>)>) -> BTreeMa
 }
 
 /// Writes a file `inode-N` for each inode that has data in any stripe.
-pub(super) fn restore(
-    stripes: &Stripes,
-    out: &Path,
-    output: &mut Output<'_>,
-) -> Result<(), RescueError> {
+pub(super) fn restore(stripes: &Stripes, output: &mut Output<'_>) -> Result<(), RescueError> {
     let files = files(stripes.pieces(|_| true));
     output.begins(files.values().flatten().map(|run| u64::from(run.length)).sum());
     for (ino, newest) in files {
@@ -54,9 +50,9 @@ pub(super) fn restore(
             continue;
         }
         let size = newest.last().map_or(0, Run::end);
-        output.file(&out.join(&name), size, newest, &[], None)?;
+        output.file(name.as_ref(), size, newest, &[], None)?;
     }
-    output.list_losses(out)
+    output.list_losses(Path::new(""))
 }
 
 /// Returns each inode's runs that may stand in for a missing stripe. They come from the readable

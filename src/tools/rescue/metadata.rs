@@ -5,10 +5,12 @@
 //! its end before one is chosen. The chosen backup is written into a store on the output disk,
 //! which is removed when the rescue is finished.
 
+use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use super::{RescueError, Watch};
+use crate::env::system::beneath::{Dir, PathError, by_descriptor};
 use crate::env::system::disk::SystemDisk;
 use crate::monitor::store::disk::DiskStore;
 use crate::monitor::store::{Batch, Read, Store};
@@ -29,8 +31,10 @@ pub(super) struct Backup {
 }
 
 /// A backup that has been loaded into a temporary store.
-pub(super) struct Unfolded {
-    dir: PathBuf,
+pub(super) struct Unfolded<'a> {
+    out: &'a Dir,
+    name: OsString,
+    dir: Dir,
     /// `None` only while it is dropped.
     store: Option<DiskStore>,
 }
@@ -75,7 +79,11 @@ fn examine(path: &Path) -> io::Result<Option<Backup>> {
 
 impl Backup {
     /// Loads the backup into a temporary store under `out`.
-    pub(super) fn unfold(&self, out: &Path, watch: &dyn Watch) -> Result<Unfolded, RescueError> {
+    pub(super) fn unfold<'a>(
+        &self,
+        out: &'a Dir,
+        watch: &dyn Watch,
+    ) -> Result<Unfolded<'a>, RescueError> {
         let failed = |source| RescueError::Input { path: self.path.clone(), source };
         let unfolded = Unfolded::new(out)?;
         let file = SystemDisk::open_to_look(&self.path).map_err(failed)?;
@@ -97,12 +105,14 @@ impl Backup {
     }
 }
 
-impl Unfolded {
-    fn new(out: &Path) -> Result<Self, RescueError> {
+impl<'a> Unfolded<'a> {
+    fn new(out: &'a Dir) -> Result<Self, RescueError> {
         // This name will not collide with a rescued file.
-        let dir = out.join(format!(".okapifs-rescue-{}", std::process::id()));
-        let store = Some(DiskStore::open(&dir)?);
-        Ok(Self { dir, store })
+        let name = OsString::from(format!(".okapifs-rescue-{}", std::process::id()));
+        let failed = |PathError { path, error }| RescueError::Output { path, source: error };
+        let dir = out.make_private(&name).map_err(failed)?;
+        let store = Some(DiskStore::open(&by_descriptor(&dir))?);
+        Ok(Self { out, name, dir, store })
     }
 
     fn store(&self) -> &DiskStore {
@@ -115,13 +125,14 @@ impl Unfolded {
     }
 }
 
-impl Drop for Unfolded {
+impl Drop for Unfolded<'_> {
     fn drop(&mut self) {
         drop(self.store.take());
-        if let Err(error) = std::fs::remove_dir_all(&self.dir) {
+        if let Err(error) = self.dir.empty(&|| {}).and_then(|()| self.out.remove(&self.name, true))
+        {
             log::warn!(
                 "{} is no longer needed, but could not be removed: {error}",
-                self.dir.display()
+                self.dir.path_of("").display()
             );
         }
     }

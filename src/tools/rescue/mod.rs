@@ -32,6 +32,7 @@ use self::metadata::Backup;
 use self::output::Output;
 use self::stripes::Stripes;
 use crate::crypto::volume::MasterKey;
+use crate::env::system::beneath::Dir;
 use crate::monitor::store::StoreError;
 use crate::server::store::offline_scan::is_server_dir;
 use crate::types::limits::BLOCK;
@@ -208,11 +209,11 @@ pub(crate) fn rescue(request: &Request, watch: &dyn Watch) -> Result<Summary, Re
     {
         return Err(RescueError::OtherKey { theirs, ours });
     }
-    prepare(&request.out)?;
-    let mut output = Output::new(&stripes, watch);
+    let out = prepare(&request.out)?;
+    let mut output = Output::new(&out, &stripes, watch);
     match backup {
-        Some(backup) => tree::restore(&backup, &request.out, &mut output)?,
-        None => hints::restore(&stripes, &request.out, &mut output)?,
+        Some(backup) => tree::restore(&backup, &mut output)?,
+        None => hints::restore(&stripes, &mut output)?,
     }
     Ok(output.summary())
 }
@@ -244,9 +245,10 @@ fn check_cluster(backup: Option<&Backup>, stripes: &Stripes) -> Result<(), Rescu
 }
 
 /// Creates the output directory if necessary, and checks that it is empty.
-fn prepare(out: &Path) -> Result<(), RescueError> {
+fn prepare(out: &Path) -> Result<Dir, RescueError> {
     let failed = |source| RescueError::Output { path: out.to_owned(), source };
     fs::create_dir_all(out).map_err(failed)?;
-    let is_empty = fs::read_dir(out).map_err(failed)?.next().is_none();
-    is_empty.then_some(()).ok_or_else(|| RescueError::OutNotEmpty(out.to_owned()))
+    let dir = Dir::open(out).map_err(|it| failed(it.error))?;
+    let is_empty = dir.names().map_err(|it| failed(it.error))?.is_empty();
+    is_empty.then_some(dir).ok_or_else(|| RescueError::OutNotEmpty(out.to_owned()))
 }

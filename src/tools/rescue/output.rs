@@ -14,17 +14,21 @@
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fmt::{Display, Write as _};
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use md5::{Digest, Md5};
+use rustix::io::Errno;
 
 use super::stripes::Stripes;
 use super::{BLOCK, RescueError, Run, Summary, Watch};
+use crate::env::system::beneath::Dir;
+use crate::env::system::copy::{is_allowed, set_mode};
+use crate::env::system::files::PUBLIC;
 use crate::types::limits::NAME_MAX;
 
 /// The suffix of the companion file that lists a file's missing ranges.
@@ -34,6 +38,9 @@ const PORTION_BYTES: usize = 1 << 20;
 
 /// Writes the recovered files, and keeps the summary.
 pub(super) struct Output<'a> {
+    /// The output directory. All paths are resolved beneath it, because users can change their
+    /// finished directories while the rescue continues.
+    pub(super) root: &'a Dir,
     pub(super) watch: &'a dyn Watch,
     pub(super) summary: Summary,
     pub(super) stripes: &'a Stripes,
@@ -44,9 +51,9 @@ pub(super) struct Output<'a> {
 }
 
 impl<'a> Output<'a> {
-    pub(super) fn new(stripes: &'a Stripes, watch: &'a dyn Watch) -> Self {
+    pub(super) fn new(root: &'a Dir, stripes: &'a Stripes, watch: &'a dyn Watch) -> Self {
         let (summary, losses, said) = (Summary::default(), Vec::new(), BTreeSet::new());
-        Self { watch, summary, stripes, losses, said }
+        Self { root, watch, summary, stripes, losses, said }
     }
 
     /// Returns the totals so far.
@@ -74,6 +81,21 @@ impl<'a> Output<'a> {
         }
     }
 
+    /// Creates a path with `make`, which gets its directory and its name. See [`Self::made`].
+    pub(super) fn make<T>(
+        &mut self,
+        path: &Path,
+        make: impl FnOnce(&Dir, &OsStr) -> io::Result<T>,
+    ) -> Result<Option<T>, RescueError> {
+        let entry = self.root.parent_of(path).map_err(io::Error::from);
+        self.made(path, entry.and_then(|(dir, name)| make(&dir, name)))
+    }
+
+    /// Returns a full path for messages.
+    pub(super) fn shown(&self, path: &Path) -> String {
+        self.root.path_of(path).display().to_string()
+    }
+
     /// Checks the result of creating or writing `path`. A failure of this path alone is reported,
     /// and returns `None`. A full or read-only filesystem, or an exceeded quota, ends the rescue.
     pub(super) fn made<T>(
@@ -87,17 +109,17 @@ impl<'a> Output<'a> {
             Err(source)
                 if matches!(source.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem) =>
             {
-                Err(RescueError::Output { path: path.to_owned(), source })
+                Err(RescueError::Output { path: self.root.path_of(path), source })
             }
             Err(error) => {
-                self.lacks(format_args!("{} cannot be created: {error}", path.display()));
+                self.lacks(format_args!("{} cannot be created: {error}", self.shown(path)));
                 Ok(None)
             }
         }
     }
 
     /// Writes a file of `size` bytes from `runs`. The `uncertain` ranges may hold data from a
-    /// different time, and `md5` is the file's checksum, if known. Returns true if the file was
+    /// different time, and `md5` is the file's checksum, if known. Returns the file if it was
     /// created.
     pub(super) fn file(
         &mut self,
@@ -106,10 +128,10 @@ impl<'a> Output<'a> {
         runs: Vec<Run>,
         uncertain: &[Range<u64>],
         md5: Option<[u8; 16]>,
-    ) -> Result<bool, RescueError> {
-        let mut options = OpenOptions::new();
-        let opened = options.read(true).write(true).create_new(true).mode(0o600).open(path);
-        let Some(file) = self.made(path, opened)? else { return Ok(false) };
+    ) -> Result<Option<File>, RescueError> {
+        let Some(file) = self.make(path, |dir, name| Ok(dir.create(name)?))? else {
+            return Ok(None);
+        };
         let (mut lost, mut uncertain) = (Vec::new(), uncertain.to_vec());
         for run in runs {
             let written = match run.within(0, size) {
@@ -117,7 +139,7 @@ impl<'a> Output<'a> {
                 None => Ok(()),
             };
             if self.made(path, written)?.is_none() {
-                return Ok(true);
+                return Ok(Some(file));
             }
         }
         let sized = file.set_len(size);
@@ -146,7 +168,7 @@ impl<'a> Output<'a> {
                 );
             }
         }
-        Ok(true)
+        Ok(Some(file))
     }
 
     /// Writes the recoverable blocks of a run, and adds the other blocks' ranges to `lost`.
@@ -181,29 +203,30 @@ impl<'a> Output<'a> {
 
     fn incomplete(&mut self, path: &Path, what: &str, list: String) {
         self.summary.incomplete += 1;
-        self.watch.lacks(&format!("{}: {what}", path.display()));
+        self.watch.lacks(&format!("{}: {what}", self.shown(path)));
         self.losses.push((path.to_owned(), list));
     }
 
     /// Writes the `.incomplete` lists of a directory, after all its files have been written.
     pub(super) fn list_losses(&mut self, dir: &Path) -> Result<(), RescueError> {
         while let Some((path, list)) = self.losses.pop_if(|(path, _)| path.parent() == Some(dir)) {
-            let name = path.file_name().map(OsStr::as_bytes).unwrap_or_default();
-            let written = write_beside(dir, name, &list);
-            self.made(&path, written)?;
+            self.make(&path, |dir, name| write_beside(dir, name.as_bytes(), &list))?;
         }
         Ok(())
     }
 }
 
 /// Writes a list under the first name that is free.
-fn write_beside(dir: &Path, name: &[u8], list: &str) -> io::Result<()> {
+fn write_beside(dir: &Dir, name: &[u8], list: &str) -> io::Result<()> {
     let mut number = 1;
     loop {
-        let path = dir.join(OsStr::from_bytes(&incomplete_name(name, number)));
-        match File::create_new(path) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
-            file => return file?.write_all(list.as_bytes()),
+        match dir.create(OsStr::from_bytes(&incomplete_name(name, number))) {
+            Err(error) if error.is(Errno::EXIST) => number += 1,
+            file => {
+                let mut file = file?;
+                is_allowed(set_mode(&file, PUBLIC))?;
+                return file.write_all(list.as_bytes());
+            }
         }
     }
 }
@@ -258,7 +281,8 @@ mod tests {
     fn a_list_takes_no_other_files_name() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("a.incomplete"), "a file of the tree").unwrap();
-        write_beside(dir.path(), b"a", &lost_text(&[0..4096, 8192..8200], "")).unwrap();
+        write_beside(&Dir::open(dir.path()).unwrap(), b"a", &lost_text(&[0..4096, 8192..8200], ""))
+            .unwrap();
         let list = std::fs::read_to_string(dir.path().join("a.2.incomplete")).unwrap();
         assert_eq!(list, "0 4096\n8192 8\n");
     }

@@ -175,6 +175,32 @@ fn a_block_is_taken_from_wherever_it_is_whole() {
     assert!(fs::read(out.join("inode-11")).unwrap() == expected);
 }
 
+/// Replaces the output directory with a link to its parent, as soon as it exists.
+struct Swap(PathBuf);
+
+impl Watch for Swap {
+    fn begins(&self, _: &str, _: Option<u64>) {
+        if self.0.exists() {
+            fs::rename(&self.0, self.0.with_file_name("moved")).unwrap();
+            std::os::unix::fs::symlink(".", &self.0).unwrap();
+        }
+    }
+
+    fn advances(&self, _: u64) {}
+
+    fn lacks(&self, _: &str) {}
+}
+
+#[test]
+fn a_directory_that_is_swapped_for_a_link_does_not_redirect_the_rescue() {
+    let servers = Servers::new();
+    servers.put(CLUSTER, 1, &[(11, b"content")]);
+    let out = servers.dir.path().join("out");
+    let request = Request { shards: servers.dirs(), metadata: Metadata::None, out, key: None };
+    rescue(&request, &Swap(request.out.clone())).unwrap();
+    assert!(servers.dir.path().join("moved/inode-11").exists());
+}
+
 #[test]
 fn invalid_rescue_requests_are_refused_before_anything_is_written() {
     let (servers, others) = (Servers::new(), Servers::new());

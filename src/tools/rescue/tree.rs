@@ -7,49 +7,47 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
-use std::fs::{self, Permissions};
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{PermissionsExt, lchown, symlink};
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags, lsetxattr, mknodat, utimensat,
+    AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags, mknodat, setxattr, symlinkat,
+    utimensat,
 };
 
 use super::metadata::Backup;
 use super::output::Output;
 use super::{LOCKED, RescueError, Run, hints};
 use crate::crypto::volume::names::NameKey;
+use crate::env::system::beneath::{Dir, by_descriptor};
+use crate::env::system::copy::set_mode;
 use crate::monitor::namespace::backup::{self, Xattrs};
 use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::Inode;
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{FileKind, Ino, Sealing, Timestamp, sealed};
 
-/// Writes the whole tree into `out`.
-pub(super) fn restore(
-    backup: &Backup,
-    out: &Path,
-    output: &mut Output<'_>,
-) -> Result<(), RescueError> {
-    let unfolded = backup.unfold(out, output.watch)?;
+/// Writes the whole tree.
+pub(super) fn restore(backup: &Backup, output: &mut Output<'_>) -> Result<(), RescueError> {
+    let unfolded = backup.unfold(output.root, output.watch)?;
     output.summary.as_of = Some(backup.time);
     let (links, hints) = (HashMap::new(), None);
-    let root = Tree { read: unfolded.read(), output, links, hints }.fill(out)?;
+    let root = Tree { read: unfolded.read(), output, links, hints }.fill()?;
     // Removing the temporary store changes the root directory, so set its attributes afterwards.
     drop(unfolded);
-    dress(&root.path, &root.inode, &root.xattrs, output);
-    Ok(())
+    root.finish(output)
 }
 
 /// A tree that is being written.
 struct Tree<'t, 'a> {
     read: &'t dyn Read,
     output: &'t mut Output<'a>,
-    /// The first restored path of each inode that has several hard links.
-    links: HashMap<Ino, PathBuf>,
+    /// The first restored path of each inode that has several hard links, and its new number.
+    links: HashMap<Ino, (PathBuf, u64)>,
     /// The runs from the stripes' hints, loaded when the first missing stripe is noticed.
     hints: Option<BTreeMap<Ino, Vec<Run>>>,
 }
@@ -63,24 +61,34 @@ struct Filling {
     rest: Vec<(Ino, Vec<u8>)>,
 }
 
+impl Filling {
+    fn finish(&self, output: &mut Output<'_>) -> Result<(), RescueError> {
+        let opened = output.root.dir(&self.path).and_then(|dir| dir.handle(""));
+        if let Some(dir) = output.made(&self.path, opened.map_err(io::Error::from))? {
+            dress(&dir, &self.path, &self.inode, &self.xattrs, output);
+        }
+        Ok(())
+    }
+}
+
 impl Tree<'_, '_> {
     /// Writes the whole tree, and returns the root, whose attributes the caller must still set.
-    fn fill(mut self, out: &Path) -> Result<Filling, RescueError> {
+    fn fill(mut self) -> Result<Filling, RescueError> {
         self.output.begins(backup::stored_bytes(self.read)?);
         let root = backup::inode(self.read, Ino::ROOT)?;
         let root = root.ok_or_else(|| StoreError("the backup has no root directory".to_owned()))?;
-        let mut dir = self.enter(Ino::ROOT, root, out.to_owned())?;
+        let mut dir = self.enter(Ino::ROOT, root, PathBuf::new())?;
         let mut above = Vec::new();
         loop {
             let Some((ino, name)) = dir.rest.pop() else {
                 self.output.list_losses(&dir.path)?;
                 let Some(parent) = above.pop() else { return Ok(dir) };
-                dress(&dir.path, &dir.inode, &dir.xattrs, self.output);
+                dir.finish(self.output)?;
                 dir = parent;
                 continue;
             };
             if !backup::is_name(&name) {
-                let (dir, name) = (dir.path.display(), name.escape_ascii());
+                let (dir, name) = (self.output.shown(&dir.path), name.escape_ascii());
                 self.output
                     .lacks(format_args!("{dir}: \"{name}\" is not a valid name, and is left out"));
                 continue;
@@ -88,10 +96,17 @@ impl Tree<'_, '_> {
             let path = dir.path.join(OsStr::from_bytes(&name));
             match backup::inode(self.read, ino)? {
                 None => {
-                    self.output.lacks(format_args!("{}: nothing is known of it", path.display()));
+                    self.output.lacks(format_args!(
+                        "{}: nothing is known of it",
+                        self.output.shown(&path)
+                    ));
                 }
                 Some(inode) if inode.is_directory() => {
-                    if self.output.made(&path, fs::create_dir(&path))?.is_some() {
+                    if self
+                        .output
+                        .make(&path, |dir, name| Ok(dir.make_dir(name, 0o700)?))?
+                        .is_some()
+                    {
                         above.push(std::mem::replace(&mut dir, self.enter(ino, inode, path)?));
                     }
                 }
@@ -106,7 +121,7 @@ impl Tree<'_, '_> {
         if self.output.stripes.key.is_none()
             && query::encryption(self.read, inode.volume)?.is_some()
         {
-            self.output.lacks(format_args!("{} is {LOCKED}", path.display()));
+            self.output.lacks(format_args!("{} is {LOCKED}", self.output.shown(&path)));
             rest.clear();
         } else if let Some(key) = self.name_key(&inode)? {
             for (_, name) in &mut rest {
@@ -133,8 +148,10 @@ impl Tree<'_, '_> {
         match open(sealed) {
             Some(plain) => *sealed = plain,
             None => {
-                self.output
-                    .lacks(format_args!("{}: a name or value stays encrypted", at.display()));
+                self.output.lacks(format_args!(
+                    "{}: a name or value stays encrypted",
+                    self.output.shown(at)
+                ));
             }
         }
     }
@@ -169,11 +186,15 @@ impl Tree<'_, '_> {
 
     /// Creates a non-directory inode at `path`, or a hard link if the inode was already restored.
     fn name(&mut self, ino: Ino, inode: &Inode, path: PathBuf) -> Result<(), RescueError> {
-        if let Some(first) = self.links.get(&ino) {
-            let linked = fs::hard_link(first, &path);
-            return self.output.made(&path, linked).map(drop);
+        if let Some((first, number)) = self.links.get(&ino) {
+            let root = self.output.root;
+            let link = |dir: &Dir, name: &OsStr| match root.handle(first)? {
+                file if file.metadata()?.ino() == *number => Ok(dir.link(&file, name)?),
+                _ => Err(replaced()),
+            };
+            return self.output.make(&path, link).map(drop);
         }
-        let is_made = match inode.kind {
+        let made = match inode.kind {
             FileKind::Regular => {
                 let (runs, uncertain) = self.runs(ino)?;
                 self.output.file(&path, inode.size, runs, &uncertain, inode.md5)?
@@ -183,58 +204,74 @@ impl Tree<'_, '_> {
                 if let Some(key) = self.name_key(&inode)?.filter(|_| !inode.target.is_empty()) {
                     self.open(&mut inode.target, &path, |target| key.decrypt_target(ino, target));
                 }
-                let made = make_special(&path, &inode);
-                let is_made = self.output.made(&path, made)?.is_some();
-                self.output.summary.others += u64::from(is_made);
-                is_made
+                let made = self.output.make(&path, |dir, name| make_special(dir, name, &inode))?;
+                self.output.summary.others += u64::from(made.is_some());
+                made
             }
         };
-        if is_made {
+        if let Some(file) = made {
             let xattrs = self.xattrs(ino, inode, &path)?;
-            dress(&path, inode, &xattrs, self.output);
-            if inode.nlink > 1 {
-                self.links.insert(ino, path);
+            dress(&file, &path, inode, &xattrs, self.output);
+            if inode.nlink > 1
+                && let Some(found) = self.output.made(&path, file.metadata())?
+            {
+                self.links.insert(ino, (path, found.ino()));
             }
         }
         Ok(())
     }
 }
 
-fn make_special(path: &Path, inode: &Inode) -> io::Result<()> {
+fn make_special(dir: &Dir, name: &OsStr, inode: &Inode) -> io::Result<File> {
     let kind = match inode.kind {
-        FileKind::Symlink => return symlink(OsStr::from_bytes(&inode.target), path),
+        FileKind::Symlink => FileType::Symlink,
         FileKind::Fifo => FileType::Fifo,
         FileKind::Socket => FileType::Socket,
         FileKind::CharDevice => FileType::CharacterDevice,
         FileKind::BlockDevice => FileType::BlockDevice,
         FileKind::Regular | FileKind::Directory => unreachable!("they are made elsewhere"),
     };
-    Ok(mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, inode.rdev.into())?)
+    match kind {
+        FileType::Symlink => symlinkat(inode.target.as_slice(), dir, name)?,
+        _ => mknodat(dir, name, kind, Mode::RUSR | Mode::WUSR, inode.rdev.into())?,
+    }
+    let made = dir.handle(name)?;
+    (FileType::from_raw_mode(made.metadata()?.mode()) == kind).then_some(made).ok_or_else(replaced)
+}
+
+fn replaced() -> io::Error {
+    io::Error::other("another program has replaced it; repeat the rescue below a private directory")
 }
 
 /// Sets a file's owner, mode, extended attributes and times. The order matters: changing the owner
 /// clears setuid bits and capabilities, and each step changes timestamps. If the owner cannot be
 /// set, the setuid and setgid bits are omitted, because the file would run as the wrong user.
-fn dress(path: &Path, inode: &Inode, xattrs: &[(Vec<u8>, Vec<u8>)], output: &mut Output<'_>) {
-    let owned = lchown(path, Some(inode.uid), Some(inode.gid));
+fn dress(
+    file: &File,
+    path: &Path,
+    inode: &Inode,
+    xattrs: &[(Vec<u8>, Vec<u8>)],
+    output: &mut Output<'_>,
+) {
+    let exact = by_descriptor(file);
+    let owned = chown(&exact, Some(inode.uid), Some(inode.gid));
     let mode = u32::from(inode.mode) & if owned.is_ok() { 0o7777 } else { 0o1777 };
     let mut outcomes = vec![("the owner".to_owned(), owned)];
     if inode.kind != FileKind::Symlink {
-        let mode = Permissions::from_mode(mode);
-        outcomes.push(("the mode".to_owned(), fs::set_permissions(path, mode)));
+        outcomes.push(("the mode".to_owned(), set_mode(file, mode)));
     }
     for (name, value) in xattrs {
-        let set = lsetxattr(path, name.as_slice(), value, XattrFlags::empty());
+        let set = setxattr(&exact, name.as_slice(), value, XattrFlags::empty());
         let what = format!("the extended attribute {}", name.escape_ascii());
         outcomes.push((what, set.map_err(io::Error::from)));
     }
     let times =
         Timestamps { last_access: timespec(inode.atime), last_modification: timespec(inode.mtime) };
-    let set = utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW);
+    let set = utimensat(CWD, &exact, &times, AtFlags::empty());
     outcomes.push(("the times".to_owned(), set.map_err(io::Error::from)));
     for (what, outcome) in outcomes {
         if let Err(error) = outcome {
-            let why = format!("{}: {error}", path.display());
+            let why = format!("{}: {error}", output.shown(path));
             output.lacks_once(format!("{what} cannot be restored"), why);
         }
     }
