@@ -14,7 +14,7 @@ use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::machines;
 use crate::tools::admin::volumes::Volume;
 use crate::tools::admin::{self, Admin};
-use crate::types::level::CONTAINERS_LEVEL;
+use crate::types::level::{CONTAINERS_LEVEL, SUBTREE_LEVEL};
 use crate::wire::admin::listed;
 use crate::wire::machines::{ID_PREFIX, Machine};
 use crate::wire::trust::Request;
@@ -65,7 +65,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
 }
 
 async fn revoke(admin: &Admin, typed: &str, consent: Consent) -> anyhow::Result<()> {
-    let (known, fleet) = (admin.clients().await?, Fleet::of(admin).await?);
+    let (known, fleet) = (admin.clients().await?, Fleet::settled(admin).await?);
     let chosen = machines::client_to_revoke(&fleet, typed)?;
     let (name, mounts) = (chosen.get().id, chosen.get().mounts.iter());
     let mounts: Vec<String> =
@@ -138,10 +138,17 @@ async fn set(arguments: &Set, admin: &Admin) -> anyhow::Result<()> {
     let Some(known) = known.into_iter().find(|client| client.name == name) else {
         bail!("there is no client {name}; `okapifs client list` shows all");
     };
-    let policy = arguments.policy.change(known.policy)?;
+    let policy = arguments.policy.change(known.policy.clone())?;
     if let Some(path) = arguments.policy.volumes()? {
         admin.ask_trust(Request::SetVolumes { name: name.clone(), path }).await?;
     }
+    if arguments.policy.sets_subtree() {
+        policy::warn_of_missing_subtree(admin, &policy).await?;
+        if policy.subtree == known.policy.subtree && admin.level() >= SUBTREE_LEVEL {
+            admin.ask_trust(Request::ResolveSubtree { name: name.clone() }).await?;
+        }
+    }
+    // This comes last, because it may take away the caller's own permission to administer.
     admin.ask_trust(Request::SetClient { name, policy }).await?;
     Ok(())
 }

@@ -63,7 +63,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
 }
 
 async fn remove(admin: &Admin, Remove { name, stolen, yes }: &Remove) -> anyhow::Result<()> {
-    let fleet = Fleet::of(admin).await?;
+    let fleet = Fleet::settled(admin).await?;
     let retirement = Retirement::new(admin, &fleet, &machines::target(&fleet, name, *stolen)?)?;
     let question = retirement.question(*stolen).await?;
     retirement.forecast().await?.print();

@@ -6,11 +6,11 @@ use anyhow::{bail, ensure};
 
 use super::options::RunOptions;
 use super::options::consent::Consent;
-use crate::host::config::address::refuse_wildcard;
-use crate::host::config::find;
+use crate::env::system::lock::RunLock;
 use crate::host::config::node_dir::NodeDir;
+use crate::host::config::{find, turn};
 use crate::host::text::print;
-use crate::node::{new_monitor, run_monitor};
+use crate::node::{listen_checks, new_monitor, run_monitor};
 use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::{self, Admin, machines, tables};
 use crate::wire::admin::{MonitorStatus, Request};
@@ -113,9 +113,12 @@ fn list(cluster: Option<&str>) -> anyhow::Result<()> {
 }
 
 impl Add {
-    fn node(&self, cluster: Option<&str>) -> anyhow::Result<NodeDir> {
-        self.listen.as_deref().map(refuse_wildcard).transpose()?;
-        NodeDir::existing(&find::node_dir(self.dir.as_deref(), cluster)?)
+    /// Returns the node and the turn to change it, after checking `--listen`.
+    fn node(&self, cluster: Option<&str>) -> anyhow::Result<(NodeDir, RunLock)> {
+        let dir = NodeDir::existing(&find::node_dir(self.dir.as_deref(), cluster)?)?;
+        let turn = turn::take(dir.root())?;
+        self.listen.iter().try_for_each(|listen| listen_checks::member(&dir, listen))?;
+        Ok((dir, turn))
     }
 
     fn refuse_crowding(&self, fleet: &Fleet, replaced: Option<&str>) -> anyhow::Result<()> {
@@ -127,7 +130,7 @@ impl Add {
 }
 
 fn add(arguments: &Add, cluster: Option<&str>) -> anyhow::Result<()> {
-    let dir = arguments.node(cluster)?;
+    let (dir, _turn) = arguments.node(cluster)?;
     let cluster = find::configured(&dir.client())?;
     arguments.refuse_crowding(&admin::run(&cluster, Fleet::of)?, None)?;
     create(&dir, arguments)
@@ -150,7 +153,7 @@ fn create(dir: &NodeDir, arguments: &Add) -> anyhow::Result<()> {
 fn remove(Remove { name, consent }: &Remove, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     admin::run(&cluster, async |admin| {
-        let fleet = Fleet::of(admin).await?;
+        let fleet = Fleet::settled(admin).await?;
         let chosen = machines::monitor(&fleet, name)?;
         let MonitorStatus { name, address, .. } = chosen.get();
         consent.obtain(&format!("remove {name} at {address}"), &chosen)?;
@@ -165,7 +168,7 @@ fn remove(Remove { name, consent }: &Remove, cluster: Option<&str>) -> anyhow::R
 }
 
 fn replace(Replace { name, by, consent }: &Replace, cluster: Option<&str>) -> anyhow::Result<()> {
-    let dir = by.node(cluster)?;
+    let (dir, _turn) = by.node(cluster)?;
     let own = find::configured(&dir.client())?;
     let cluster = cluster.map_or_else(|| Ok(own.clone()), |chosen| find::cluster(Some(chosen)))?;
     ensure!(
@@ -174,7 +177,7 @@ fn replace(Replace { name, by, consent }: &Replace, cluster: Option<&str>) -> an
         dir.root().display()
     );
     admin::run(&cluster, async |admin| {
-        let mut fleet = Fleet::of(admin).await?;
+        let mut fleet = Fleet::settled(admin).await?;
         fleet.own_id.clone_from(&own.credentials.identity().name);
         let chosen = machines::monitor(&fleet, name)?;
         let MonitorStatus { name, address, .. } = chosen.get();

@@ -4,12 +4,11 @@ use std::path::PathBuf;
 
 use super::options::RunOptions;
 use super::options::consent::Consent;
-use crate::host::config::address::refuse_wildcard;
-use crate::host::config::find;
 use crate::host::config::node_dir::NodeDir;
+use crate::host::config::{find, turn};
 use crate::host::text::{print, words};
 use crate::node::new_server::Kind;
-use crate::node::{fast_server, moved_disks, new_server, run_server};
+use crate::node::{fast_server, listen_checks, moved_disks, new_server, run_server};
 use crate::tools::admin::duties;
 use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::forecast::{Forecast, Work};
@@ -87,7 +86,7 @@ pub(super) struct Drain {
 ///
 /// Use this before a server goes offline for a while. The command fails if some data would be
 /// unreadable or writes would block without the server (see `okapifs safe-to-stop`). Files written
-/// during maintenance go to the other servers. Maintenance cancels a drain of the server.
+/// during maintenance go to the other servers. A draining server keeps draining.
 #[derive(clap::Args, Debug)]
 pub(super) struct Maintenance {
     /// The name of a server (see `okapifs server list`), or of a machine to select all its servers.
@@ -190,9 +189,9 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
             Ok(())
         }
         Command::Add(arguments) => add(arguments, cluster),
-        Command::Drain(Drain { name, undo: true })
-        | Command::Maintenance(Maintenance { name, end: true }) => {
-            assign(name, ServerDuty::Serve, cluster)
+        Command::Drain(Drain { name, undo: true }) => end(name, ServerDuty::Drain, cluster),
+        Command::Maintenance(Maintenance { name, end: true }) => {
+            end(name, ServerDuty::Maintenance, cluster)
         }
         Command::Drain(Drain { name, .. }) => assign(name, ServerDuty::Drain, cluster),
         Command::Maintenance(Maintenance { name, .. }) => {
@@ -246,8 +245,9 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
 
 fn add(Add { dir, disk, listen, fast }: &Add, cluster: Option<&str>) -> anyhow::Result<()> {
     let (listen, kind) = (listen.as_deref(), if *fast { Kind::Fast } else { Kind::Main });
-    listen.into_iter().try_for_each(refuse_wildcard)?;
     let dir = NodeDir::existing(&find::node_dir(dir.as_deref(), cluster)?)?;
+    let _turn = turn::take(dir.root())?;
+    listen.into_iter().try_for_each(|listen| listen_checks::member(&dir, listen))?;
     if let Some(disk) = disk
         && moved_disks::take_in(&dir, disk, listen)?
     {
@@ -289,7 +289,7 @@ fn on(
 ) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     admin::run(&cluster, async |admin| {
-        let chosen = machines::to_change(&Fleet::of(admin).await?, name, intent)?;
+        let chosen = machines::to_change(&Fleet::settled(admin).await?, name, intent)?;
         chosen.spared.iter().for_each(print::note);
         work(admin, chosen.get()).await
     })
@@ -298,7 +298,7 @@ fn on(
 fn remove(Remove { name, consent }: &Remove, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     admin::run(&cluster, async |admin| {
-        let fleet = Fleet::of(admin).await?;
+        let fleet = Fleet::settled(admin).await?;
         let chosen = machines::to_change(&fleet, name, Intent::Remove)?;
         chosen.spared.iter().for_each(print::note);
         let servers = || fleet.status.servers.iter().filter(|one| chosen.get().contains(&one.name));
@@ -325,6 +325,13 @@ fn assign(name: &str, duty: ServerDuty, cluster: Option<&str>) -> anyhow::Result
         let told = duties::assign(admin, name, names, duty).await?;
         told.sentences.iter().for_each(print::line);
         told.notes.iter().chain(&told.warning).for_each(print::note);
+        Ok(())
+    })
+}
+
+fn end(name: &str, duty: ServerDuty, cluster: Option<&str>) -> anyhow::Result<()> {
+    on(name, Intent::Adjust, cluster, async |admin, names| {
+        duties::end(admin, names, duty).await?.sentences.iter().for_each(print::line);
         Ok(())
     })
 }

@@ -51,10 +51,12 @@ pub(super) async fn losses(app: Shared, params: Params) -> Answer {
 pub(super) struct Duty {
     name: String,
     duty: ServerDuty,
+    #[serde(default)]
+    end: bool,
 }
 
-pub(super) async fn set_duty(app: Shared, Json(Duty { name, duty }): Json<Duty>) -> Answer {
-    let done = app.host.ask(Question::SetDuty { name, duty }).await;
+pub(super) async fn set_duty(app: Shared, Json(Duty { name, duty, end }): Json<Duty>) -> Answer {
+    let done = app.host.ask(Question::SetDuty { name, duty, end }).await;
     app.status.expire();
     done.map(Json).map_err(|why| Failure(StatusCode::CONFLICT, why))
 }

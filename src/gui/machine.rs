@@ -46,10 +46,11 @@ pub(crate) enum Question {
     Losses {
         servers: Vec<String>,
     },
-    /// Changes the duty of a server, or of all servers of a machine.
+    /// Begins or ends a duty of a server, or of all servers of a machine.
     SetDuty {
         name: String,
         duty: ServerDuty,
+        end: bool,
     },
     /// Creates a snapshot of the volume with that directory, if the mount belongs to this cluster.
     Snapshot {
@@ -125,9 +126,13 @@ impl ThisMachine {
                 let (safe, sentence) = LossReport::of(&admin, &servers).await?.verdict(&servers);
                 json!({ "safe": safe, "sentence": sentence })
             }
-            Question::SetDuty { name, duty } => {
-                let chosen = machines::to_change(&Fleet::of(&admin).await?, &name, duty.into())?;
-                let mut told = duties::assign(&admin, &name, chosen.get(), duty).await?;
+            Question::SetDuty { name, duty, end } => {
+                let intent = if end { machines::Intent::Adjust } else { duty.into() };
+                let chosen = machines::to_change(&Fleet::settled(&admin).await?, &name, intent)?;
+                let mut told = match end {
+                    true => duties::end(&admin, chosen.get(), duty).await?,
+                    false => duties::assign(&admin, &name, chosen.get(), duty).await?,
+                };
                 told.sentences.extend(chosen.spared.into_iter().chain(told.notes));
                 json!({ "sentences": told.sentences, "warning": told.warning })
             }

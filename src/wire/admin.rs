@@ -488,12 +488,16 @@ pub struct Overview {
 /// The kinds of the warnings about a server that is up, but whose shards do not count.
 pub(crate) const DISK_ERRORS: &str = "disk-errors";
 pub(crate) const SERVER_UNREACHABLE: &str = "server-unreachable";
+/// The kind of the warning about a server that an administrator may stop.
+pub(crate) const SERVER_MAINTENANCE: &str = "server-maintenance";
 /// The kinds of the reasons that say that new data does not fit.
 pub(crate) const SERVERS_FULL: &str = "servers-full";
 pub(crate) const MONITORS_FULL: &str = "monitors-full";
 
 /// The words by which commands find the reason about work that has paused for lack of space.
 pub(crate) const LACKS_SPACE: &str = "cannot be rebuilt or moved until there is more free space";
+/// The start of the reason that names the servers which have yet to report after an election.
+pub(crate) const NEW_LEADER: &str = "the monitors have a new leader";
 
 /// Returns an element of [`Overview::reason_keys`].
 pub(crate) fn reason_key(health: Health, kind: &str, subject: &str) -> String {

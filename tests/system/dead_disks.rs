@@ -246,7 +246,7 @@ fn wait_until_healthy(machines: &Machines) {
 }
 
 fn assert_no_wrong_advice(said: &str) {
-    for wrong in ["start it", "mount it", "needs correcting"] {
+    for wrong in ["start it", "start the process", "mount it", "needs correcting"] {
         assert!(!said.to_lowercase().contains(wrong), "{wrong:?} is in: {said}");
     }
 }

@@ -81,7 +81,7 @@ fn a_server_without_its_directory_is_lost() {
     wait_for("it is known", NOTICED, || {
         reasons().contains("server server-4 is lost, because its directory").then_some(())
     });
-    assert!(!reasons().contains("start it again"), "{}", reasons());
+    assert!(!reasons().contains("start the process"), "{}", reasons());
     // With two parity shards it would be waited for for a quarter of an hour, if it could come
     // back.
     wait_for("nobody waits for it", NOTICED, shards_left);

@@ -54,15 +54,16 @@ function controls(name, question, health) {
     if (answer) note.tell(answer.sentence, !answer.safe);
     asked = before;
   }
-  async function assign(duty) {
+  async function assign(duty, end) {
     asked = undefined;
-    const answer = await note.during('asking the monitors…', post('server', { name, duty }));
+    const answer = await note.during('asking the monitors…', post('server', { name, duty, end }));
     if (answer) note.tell([answer.warning, ...answer.sentences].filter(Boolean).join('; '));
     health.refresh();
   }
-  const hasDuty = (duty) => servers.every((server) => server.duty === duty);
+  // A draining server keeps draining during its machine's maintenance.
+  const hasDuty = (duty) => servers.some((server) => server.duty === duty) && servers.every((server) => [duty, 'drain'].includes(server.duty));
   const duties = [['maintenance', 'Maintenance', 'End maintenance'], ['drain', 'Drain', 'Stop draining']];
-  const toggles = duties.map(([duty]) => button('', () => assign(hasDuty(duty) ? 'serve' : duty)));
+  const toggles = duties.map(([duty]) => button('', () => assign(duty, hasDuty(duty))));
   const element = el('div', el('div.buttons', button(question, ask), ...toggles), note.element);
   return [element, (all) => {
     servers = all;

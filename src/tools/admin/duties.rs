@@ -5,10 +5,13 @@ use std::collections::BTreeSet;
 use anyhow::{Context, bail};
 
 use super::Admin;
+use super::fleet::Fleet;
 use super::forecast::{Forecast, Work};
-use crate::types::{ServerChanges, ServerDuty, ServerState, Width};
-use crate::wire::admin::{Request, ServerStatus, Status};
+use crate::types::level::LASTING_DRAIN_LEVEL;
+use crate::types::{Health, ServerChanges, ServerDuty, ServerState, Width};
+use crate::wire::admin::{Request, SERVER_MAINTENANCE, ServerStatus, Status, reason_key};
 
+#[derive(Default)]
 pub(crate) struct Assigned {
     /// One sentence per server that describes the effect.
     pub(crate) sentences: Vec<String>,
@@ -18,19 +21,31 @@ pub(crate) struct Assigned {
 }
 
 /// Assigns a duty to the servers in `names`. `name` is the name that the user typed.
+/// Maintenance does not replace a drain.
 pub(crate) async fn assign(
     admin: &Admin,
     name: &str,
     names: &[String],
     duty: ServerDuty,
 ) -> anyhow::Result<Assigned> {
-    let changes = ServerChanges { duty: Some(duty), ..ServerChanges::default() };
+    let changes = only(duty);
     let Forecast { notes, mut warnings } = match duty {
         ServerDuty::Drain => Forecast::of(admin, Work::Servers(names, changes)).await,
         ServerDuty::Serve | ServerDuty::Maintenance => Forecast::default(),
     };
-    change(admin, name, names, changes).await?;
-    let sentence = |name| match duty {
+    refuse_if_needed(admin, name, names, changes).await?;
+    let servers = admin.status().await?.servers;
+    let keeps_draining = |name: &String| {
+        duty == ServerDuty::Maintenance
+            && servers.iter().any(|it| it.name == *name && it.duty == ServerDuty::Drain)
+    };
+    let mut sent = names.to_vec();
+    sent.retain(|name| admin.level() >= LASTING_DRAIN_LEVEL || !keeps_draining(name));
+    set_all(admin, &sent, changes).await?;
+    let sentence = |name: &String| match duty {
+        _ if keeps_draining(name) => format!(
+            "{name} may be stopped, and is still being drained; stop no other machine until it is back"
+        ),
         ServerDuty::Serve => format!("{name} accepts new data again"),
         ServerDuty::Drain => {
             format!("{name} is being drained: `okapifs status` shows the progress")
@@ -46,9 +61,59 @@ pub(crate) async fn assign(
     Ok(Assigned { sentences: names.iter().map(sentence).collect(), notes, warning })
 }
 
-/// Changes all of these servers or none. The monitors also refuse to give up a server that is
-/// needed, but they see only one server per request.
+/// Ends a drain or maintenance. Servers that have the other of these duties keep it.
+pub(crate) async fn end(
+    admin: &Admin,
+    names: &[String],
+    ended: ServerDuty,
+) -> anyhow::Result<Assigned> {
+    let (mut serving, mut draining, mut sentences) = (Vec::new(), Vec::new(), Vec::new());
+    let Fleet { status, reason_keys, .. } = Fleet::of(admin).await?;
+    let may_stop =
+        |name: &str| reason_keys.contains(&reason_key(Health::Warn, SERVER_MAINTENANCE, name));
+    let servers = status.servers.into_iter();
+    for ServerStatus { name, duty, state, .. } in servers.filter(|it| names.contains(&it.name)) {
+        sentences.push(match duty {
+            ServerDuty::Drain if ended != duty => {
+                draining.extend((state == ServerState::Up || may_stop(&name)).then(|| name.clone()));
+                format!("{name} is still being drained; to cancel that: okapifs server drain {name} --undo")
+            }
+            ServerDuty::Drain if may_stop(&name) => bail!(
+                "{name} is also in maintenance: end that first (okapifs server maintenance {name} --end)"
+            ),
+            ServerDuty::Maintenance if ended != duty => {
+                format!("{name} stays in maintenance; to end that: okapifs server maintenance {name} --end")
+            }
+            _ => {
+                serving.push(name.clone());
+                format!("{name} accepts new data again")
+            }
+        });
+    }
+    set_all(admin, &serving, only(ServerDuty::Serve)).await?;
+    // Repeating the drain tells the leader that these servers will no longer be stopped.
+    set_all(admin, &draining, only(ServerDuty::Drain)).await?;
+    Ok(Assigned { sentences, ..Assigned::default() })
+}
+
+fn only(duty: ServerDuty) -> ServerChanges {
+    ServerChanges { duty: Some(duty), ..ServerChanges::default() }
+}
+
+/// Changes these servers, unless the cluster cannot spare them.
 pub(crate) async fn change(
+    admin: &Admin,
+    name: &str,
+    names: &[String],
+    changes: ServerChanges,
+) -> anyhow::Result<()> {
+    refuse_if_needed(admin, name, names, changes).await?;
+    set_all(admin, names, changes).await
+}
+
+/// The monitors also refuse to give up a server that is needed, but they see only one server per
+/// request.
+async fn refuse_if_needed(
     admin: &Admin,
     name: &str,
     names: &[String],
@@ -60,6 +125,11 @@ pub(crate) async fn change(
             bail!("{why}");
         }
     }
+    Ok(())
+}
+
+/// Changes all of these servers or none.
+async fn set_all(admin: &Admin, names: &[String], changes: ServerChanges) -> anyhow::Result<()> {
     let set = |name: &str, changes| Request::SetServer { name: name.to_owned(), changes };
     let mut before = if names.len() > 1 { admin.status().await?.servers } else { Vec::new() };
     for (done, name) in names.iter().enumerate() {

@@ -1,23 +1,30 @@
 //! The cluster as its owners see it: machines with their roles and disks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use anyhow::Context;
 use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
 use super::client::unless_forbidden;
 use super::{Admin, payload, summary, tables};
 use crate::env::system::node;
 use crate::host::text::print;
 use crate::types::level::MACHINES_LEVEL;
-use crate::types::{DiskRoom, Health, ServerId, ServerState};
+use crate::types::timing::SUSPECT_TIMEOUT;
+use crate::types::{DiskRoom, Health, MonitorRole, ServerId, ServerState};
 use crate::wire::admin::{
-    DISK_ERRORS, Outlook, Overview, Request, Response, SERVER_UNREACHABLE, ServerStatus, Status,
-    reason_key,
+    DISK_ERRORS, NEW_LEADER, Outlook, Overview, Request, Response, SERVER_UNREACHABLE,
+    ServerStatus, Status, reason_key,
 };
 use crate::wire::machines::{ID_PREFIX, Liveness, Machine};
 use crate::wire::registry::Registry;
 use crate::wire::servers::{Description, Drive};
+
+/// A new leader has noticed every silent server after this time.
+const SETTLING_TIME: Duration = SUSPECT_TIMEOUT.saturating_add(Duration::from_secs(2));
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The servers' own descriptions of their disks.
 #[derive(Default)]
@@ -67,6 +74,26 @@ impl Fleet {
             *payload!(admin.ask(&request).await?, Response::Overview)?;
         let own_id = admin.client_name().to_owned();
         Ok(Self { status, reason_keys, registry, own_id, may_lack_labels: false })
+    }
+
+    /// Like [`Self::of`], for commands that choose between live and dead members. A new leader shows
+    /// all servers as up at first, so this waits until they have reported or are missed.
+    pub(crate) async fn settled(admin: &Admin) -> anyhow::Result<Self> {
+        let (mut leader, mut since) = (None, Instant::now());
+        loop {
+            let (asked, fleet) = (Instant::now(), Self::of(admin).await?);
+            let Status { monitors, reasons, .. } = &fleet.status;
+            let current = monitors.iter().find(|it| it.role == MonitorRole::Leader).map(|it| it.id);
+            if current != leader {
+                (leader, since) = (current, Instant::now());
+            }
+            if asked >= since + SETTLING_TIME
+                || !reasons.iter().any(|it| it.starts_with(NEW_LEADER))
+            {
+                return Ok(fleet);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Builds the registry from the answers of monitors below level 5.

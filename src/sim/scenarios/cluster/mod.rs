@@ -5,6 +5,7 @@ mod containers;
 mod costs;
 mod crashes;
 mod damage;
+mod duties;
 mod failing_disks;
 mod fast_servers;
 mod files;

@@ -171,10 +171,10 @@ impl Leadership {
         changes: ServerChanges,
     ) -> Result<(), Refusal> {
         let _turn = self.duties.lock().await;
-        let action = Action::SetServer { name: name.clone(), changes }.once(id);
+        let action = |changes| Action::SetServer { name: name.clone(), changes }.once(id);
         // The checks below do not apply to a change that was already made.
         if query::has_receipt(&*self.store, id)? {
-            return self.submit_about(action).await;
+            return self.submit_about(action(changes)).await;
         }
         let server = self.server_named(&name)?;
         if changes.duty != Some(ServerDuty::Drain)
@@ -201,8 +201,15 @@ impl Leadership {
         if let Some(why) = self.objection_to(origin, server, &name, changes).await? {
             return Err(Refusal::Malformed(why));
         }
-        self.submit_about(action).await?;
-        self.state.lock().servers.set(server, changes);
+        let keeps_draining = changes.duty == Some(ServerDuty::Maintenance)
+            && self.state.lock().servers.is_draining(server);
+        let changes = ServerChanges { duty: changes.duty.filter(|_| !keeps_draining), ..changes };
+        self.submit_about(action(changes)).await?;
+        let servers = &mut self.state.lock().servers;
+        servers.set(server, changes);
+        if keeps_draining {
+            servers.announce_stop(server);
+        }
         Ok(())
     }
 

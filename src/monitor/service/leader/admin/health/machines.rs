@@ -30,7 +30,8 @@ pub(super) fn is_down(machine: &Machine<'_>, all: &[Machine<'_>]) -> Reason {
     let members = servers.iter().map(|one| one.name.as_str());
     let members: Vec<&str> = members.chain(monitors.iter().map(|one| one.name.as_str())).collect();
     let silent = format!("no answer from {}", listed(&members));
-    if !servers.is_empty() && servers.iter().all(|one| one.duty == ServerDuty::Maintenance) {
+    let has = |duty| servers.iter().any(|one| one.duty == duty);
+    if has(ServerDuty::Maintenance) && !has(ServerDuty::Serve) {
         let text = format!("machine {name}{address} is down for maintenance: {silent}");
         return Reason::warn("machine-maintenance", text).about([id]);
     }

@@ -1,6 +1,6 @@
 //! Reports monitors that are missing or badly placed, and where a new one should run.
 
-use super::{Reason, Snapshot, on_machine};
+use super::{Reason, SILENCE_ADVICE, Snapshot, on_machine};
 use crate::types::{DiskRoom, MonitorRole, ServerState};
 use crate::wire::admin::{MonitorStatus, any_of, listed};
 use crate::wire::machines::Machine;
@@ -32,7 +32,7 @@ pub(super) fn reasons(
                 "monitor {name} was never started: start the agent of its node, or remove it (okapifs monitor remove {name})"
             ),
             address => format!(
-                "monitor {name} does not answer at {address}: start it again. If it is gone for good, {}",
+                "monitor {name} does not answer at {address}: {SILENCE_ADVICE}. If it is gone for good, {}",
                 succession(monitor, machines)
             ),
         };

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{FAILING_DAYS, Reason, Server, Snapshot, full_bytes, is_nearly_full};
+use super::{FAILING_DAYS, Reason, SILENCE_ADVICE, Server, Snapshot, full_bytes, is_nearly_full};
 use crate::types::{ServerDuty, ServerState};
-use crate::wire::admin::{ServerStatus, counted, listed};
+use crate::wire::admin::{SERVER_MAINTENANCE, ServerStatus, counted, listed};
 use crate::wire::machines::{Machine, host};
 use crate::wire::metadata::Absence;
 use crate::wire::scan::ScanProgress;
@@ -85,15 +85,19 @@ fn lacks_main_server(snapshot: &Snapshot, server: &ServerStatus) -> bool {
         && snapshot.volumes.iter().any(|it| it.entry.width.total() > domains.len())
 }
 
+impl Server {
+    /// Returns true if an administrator may stop the server without asking again.
+    pub(crate) fn may_stop(&self) -> bool {
+        self.status.duty == ServerDuty::Maintenance || self.is_stop_announced
+    }
+}
+
 /// Warns that a server in maintenance must not be stopped after all, because more shards have gone
 /// missing since its maintenance began.
 fn needed_in_maintenance(snapshot: &Snapshot) -> Option<Reason> {
     let unreadable = snapshot.unreadable_in_maintenance;
-    let may_stop = |server: &&Server| {
-        let ServerStatus { state, duty, .. } = server.status;
-        duty == ServerDuty::Maintenance && state == ServerState::Up
-    };
-    let names = snapshot.servers.iter().filter(may_stop);
+    let names =
+        snapshot.servers.iter().filter(|it| it.may_stop() && it.status.state == ServerState::Up);
     let names: Vec<String> = names.map(|server| server.status.name.clone()).collect();
     (unreadable > snapshot.stripes.unreadable && !names.is_empty()).then(|| {
         let text = format!(
@@ -106,10 +110,10 @@ Reason::warn("must-not-stop", text).about(&names)
 }
 
 fn kind_of_absence(server: &Server) -> &'static str {
-    match (server.status.state, server.status.duty) {
+    match server.status.state {
         _ if server.absence == Some(Absence::Lost) => "server-lost",
-        (_, ServerDuty::Maintenance) => "server-maintenance",
-        (ServerState::Up, _) => "server-empty",
+        _ if server.may_stop() => SERVER_MAINTENANCE,
+        ServerState::Up => "server-empty",
         _ => "server-down",
     }
 }
@@ -135,6 +139,9 @@ fn absence(server: &Server) -> Option<String> {
         ),
         (None, ServerDuty::Maintenance, _) => format!(
             "server {name} is in maintenance and gets no new data: when you are done, run okapifs server maintenance {name} --end"
+        ),
+        (None, ..) if server.is_stop_announced => format!(
+            "server {name} is being drained, and may be stopped for maintenance: when you are done, run okapifs server maintenance {name} --end"
         ),
         (None, ..) => return None,
         (Some(_), ServerDuty::Maintenance, _) if is_lost => format!(
@@ -178,7 +185,7 @@ fn absence(server: &Server) -> Option<String> {
                         host(address)
                     )
                 }
-                _ => format!("start it again (its directory is {dir} on {})", host(address)),
+                _ => format!("{SILENCE_ADVICE} (its directory is {dir} on {})", host(address)),
             };
             format!("server {name} is {is}: {start}{or}")
         }

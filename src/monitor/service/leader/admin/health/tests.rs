@@ -17,6 +17,7 @@ fn server(name: &str) -> Server {
         absence: None,
         doubt: None,
         runs_without_disk: false,
+        is_stop_announced: false,
         failing_paths: BTreeMap::new(),
         disk: disk_label("/a", None, None),
         is_presumed: false,
@@ -83,7 +84,9 @@ const CASES: &[Case] = &[
         "a server is down",
         |now| now.servers[0].status.state = ServerState::Down,
         Health::Warn,
-        &["server a is down: start it again (its directory is /a on 192.0.2.1)"],
+        &[
+            "server a is down: check its log, and whether its disk is full, frozen or unplugged; start the process if it has exited (its directory is /a on 192.0.2.1)",
+        ],
     ),
     (
         "its disk is failing",
@@ -350,7 +353,7 @@ const CASES: &[Case] = &[
         Health::Warn,
         &[
             "no other monitor may fail",
-            "monitor monitor-b does not answer at 192.0.2.2:7001: start it again. If it is gone for good, run `okapifs monitor replace monitor-b` on host2",
+            "monitor monitor-b does not answer at 192.0.2.2:7001: check its log, and whether its disk is full, frozen or unplugged; start the process if it has exited. If it is gone for good, run `okapifs monitor replace monitor-b` on host2",
         ],
     ),
     (

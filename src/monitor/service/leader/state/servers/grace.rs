@@ -16,11 +16,15 @@ impl Server {
             || self.absence.as_ref().is_some_and(is_dead)
     }
 
+    /// Returns the time until which a server that is down may be just rebooting.
+    pub(super) fn grace_end(&self) -> Duration {
+        let is_gone = self.is_gone() || self.was_drained_while_absent;
+        if is_gone { Duration::ZERO } else { self.heartbeat + reboot_grace() }
+    }
+
     /// See [`Host::lost_from`].
     pub(super) fn lost_from(&self) -> Option<Duration> {
-        let is_gone = self.is_gone() || self.was_drained_while_absent;
-        (self.entry.state == ServerState::Down && !self.is_excused())
-            .then(|| if is_gone { Duration::ZERO } else { self.heartbeat + reboot_grace() })
+        (self.entry.state == ServerState::Down && !self.is_excused()).then(|| self.grace_end())
     }
 }
 

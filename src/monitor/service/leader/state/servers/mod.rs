@@ -12,6 +12,7 @@ mod budgets;
 mod closed;
 mod copies;
 mod doubts;
+mod draining;
 pub(crate) mod full;
 mod grace;
 mod reboots;
@@ -164,6 +165,8 @@ struct Server {
     given_up: bool,
     /// True if its drain was ordered during its present absence.
     was_drained_while_absent: bool,
+    /// True if it is in maintenance during its drain, and has not registered since.
+    is_stop_announced: bool,
     /// Its free space for new data when that last caused a new version of the placement map.
     told_room: u64,
     heartbeat: Duration,
@@ -258,6 +261,7 @@ impl Servers {
             told_room: record.info.usage.room_bytes(),
             given_up: record.given_up,
             was_drained_while_absent: false,
+            is_stop_announced: false,
             heartbeat: now,
             inventory: Inventory::start(cause),
             advanced: None,
@@ -289,8 +293,9 @@ impl Servers {
         if let Some(server) = self.servers.get_mut(&id) {
             let ServerEntry { duty, weight, class, state, .. } = &mut server.entry;
             if let Some(new) = changes.duty {
-                server.was_drained_while_absent =
-                    new == ServerDuty::Drain && *state != ServerState::Up;
+                let (drains, is_up) = (new == ServerDuty::Drain, *state == ServerState::Up);
+                server.was_drained_while_absent = drains && !is_up && !server.is_stop_announced;
+                server.is_stop_announced = drains && is_up && *duty == ServerDuty::Maintenance;
             }
             (*duty, *weight) = (changes.duty.unwrap_or(*duty), changes.weight.unwrap_or(*weight));
             *class = changes.class.unwrap_or(*class);
@@ -672,8 +677,9 @@ impl Servers {
 
     /// Returns the absent servers, and the servers in maintenance, which may stop at any moment.
     pub(crate) fn not_counted_on(&self) -> BTreeSet<ServerId> {
-        let is_announced =
-            |(_, server): &(&ServerId, &Server)| server.entry.duty == ServerDuty::Maintenance;
+        let is_announced = |(_, server): &(&ServerId, &Server)| {
+            server.entry.duty == ServerDuty::Maintenance || server.is_stop_announced
+        };
         let announced = self.servers.iter().filter(is_announced).map(|(id, _)| *id);
         self.absent().into_iter().chain(announced).collect()
     }

@@ -114,7 +114,7 @@ impl Servers {
                 && self.doubt(server.entry.id).is_none()
         };
         Circumstances {
-            is_settled: self.of_class(class).all(|server| server.has_left() || is_well(server))
+            is_settled: self.of_class(class).all(|server| server.has_left(now) || is_well(server))
                 && self.is_short_for_all(class),
             writer: self.waiting(class, now).map(writer),
             allowance: self.allowance(class, now),
@@ -198,8 +198,10 @@ impl Servers {
 
 impl Server {
     /// Returns true if the server's space is gone for good, and it has no shards to hand over.
-    fn has_left(&self) -> bool {
-        let is_done = self.entry.state == ServerState::Down || self.usage.used_bytes == 0;
+    fn has_left(&self, now: Duration) -> bool {
+        let is_dead = self.entry.state == ServerState::Down && now >= self.grace_end();
+        let is_usage_known = self.contact != Contact::Unheard && !self.is_scanning();
+        let is_done = is_dead || (is_usage_known && self.usage.used_bytes == 0);
         let is_leaving = self.entry.duty == ServerDuty::Drain || self.entry.weight == Weight(0);
         self.absence == Some(Absence::Lost) || (is_leaving && is_done)
     }

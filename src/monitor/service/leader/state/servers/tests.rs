@@ -293,6 +293,23 @@ fn servers_without_deletions_are_assumed_to_retain_shards_if_the_majority_does()
     assert_eq!(pauses, [false, false, true]);
 }
 
+#[test]
+fn the_reboot_of_a_draining_server_makes_no_shortage_real() {
+    for has_new_leader in [false, true] {
+        let mut servers = servers_with_history(4);
+        report_full(&mut servers, ONE, 0);
+        if has_new_leader {
+            servers.known(ONE, &record(EPOCH), at(1));
+        }
+        servers.set(ONE, on(ServerDuty::Drain));
+        servers.tick(at(20));
+        (2..=4).for_each(|number| report_full(&mut servers, ServerId(number), 0));
+        let is_real =
+            |time| servers.circumstances(ANY.class, &BTreeMap::new(), at(time)).is_settled;
+        assert_eq!([20, 900, 901].map(is_real), [false, false, true]);
+    }
+}
+
 fn one_of_three_full() -> Servers {
     let mut servers = servers_with_history(3);
     (1..=3).for_each(|number| report_full(&mut servers, ServerId(number), 0));

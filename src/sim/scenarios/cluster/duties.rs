@@ -1,0 +1,68 @@
+//! Commands change only the servers and the duties that the administrator means.
+
+use super::files::Files;
+use super::{MIB, server, wait_for_status, wait_until_all_vote};
+use crate::sim::checks::wait_until_healthy;
+use crate::sim::cluster::{Cluster, Shape};
+use crate::sim::faults::{Fault, Kind};
+use crate::sim::run::scenario;
+use crate::tools::admin::duties;
+use crate::tools::admin::fleet::Fleet;
+use crate::types::ServerDuty::{self, Drain, Maintenance, Serve};
+use crate::types::ServerState;
+
+/// A drain cannot finish here, because each stripe needs all three failure domains.
+const SHAPE: Shape = Shape { servers: 3, data: 2, parity: 1, ..Shape::SMALL };
+
+async fn duty_of(cluster: &Cluster, name: &str) -> ServerDuty {
+    server(&cluster.admin.status().await.unwrap(), name).unwrap().duty
+}
+
+#[test]
+fn maintenance_leaves_a_server_draining_and_counts_it_as_stopped() {
+    for held_level in [None, Some(5)] {
+        scenario(Shape { held_level, ..SHAPE }, async move |cluster| {
+            Files::on(cluster, 1).fill("file", 4 * MIB).await;
+            wait_until_healthy(cluster).await;
+            let (admin, both) = (&cluster.admin, ["server-1", "server-2"].map(str::to_owned));
+            let (first, second) = both.split_at(1);
+            duties::assign(admin, "first", first, Drain).await.unwrap();
+            let refusal = duties::assign(admin, "both", &both, Maintenance).await.err().unwrap();
+            assert!(refusal.to_string().contains("could not be read"), "{refusal}");
+
+            let begun = duties::assign(admin, "first", first, Maintenance).await.unwrap();
+            assert_eq!(duty_of(cluster, "server-1").await, Drain);
+            assert!(held_level.is_some() || admin.losses(second).await.unwrap().unreadable > 0);
+            let ended = duties::end(admin, first, Maintenance).await.unwrap();
+            assert_eq!(duty_of(cluster, "server-1").await, Drain);
+            assert_eq!(admin.losses(second).await.unwrap().unreadable, 0);
+            assert!([begun, ended].iter().all(|told| told.sentences[0].contains("being drained")));
+
+            duties::end(admin, first, Drain).await.unwrap();
+            assert_eq!(duty_of(cluster, "server-1").await, Serve);
+            duties::assign(admin, "first", first, Maintenance).await.unwrap();
+            duties::end(admin, first, Drain).await.unwrap();
+            assert_eq!(duty_of(cluster, "server-1").await, Maintenance);
+
+            duties::assign(admin, "first", first, Drain).await.unwrap();
+            assert!(admin.losses(second).await.unwrap().unreadable > 0);
+            assert!(duties::end(admin, first, Drain).await.is_err());
+            duties::end(admin, first, Maintenance).await.unwrap();
+            duties::end(admin, first, Drain).await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn a_removal_just_after_an_election_knows_which_server_is_dead() {
+    scenario(Shape { monitors: 3, ..SHAPE }, async |cluster| {
+        wait_until_all_vote(cluster).await;
+        let is_up = |status: &_| server(status, "server-3").unwrap().state == ServerState::Up;
+        let check = async {
+            wait_for_status(cluster, "it is missed", |status| !is_up(status)).await;
+            cluster.leader().restart().await;
+            assert!(!is_up(&Fleet::settled(&cluster.admin).await.unwrap().status));
+        };
+        Fault::new(Kind::Kill, &["server-3"]).during(cluster, check).await;
+    });
+}
