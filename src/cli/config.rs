@@ -1,5 +1,6 @@
 //! `okapifs config`: shows the effective configuration and the source of each value.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
@@ -8,7 +9,7 @@ use crate::host::config::node_dir::AGENT;
 use crate::host::config::overrides::{Origin, Setting};
 use crate::host::config::{
     AgentFile, ClientFile, ClusterFile, ConfigFile, MirrorsFile, MonitorFile, MountsFile,
-    ServerFile, find,
+    ServerFile, Warnings, find,
 };
 use crate::host::text::print;
 use crate::node::mount::options::Options;
@@ -83,11 +84,21 @@ fn mounts(home: &Path) -> anyhow::Result<Vec<Vec<String>>> {
     if !path.exists() {
         return Ok(Vec::new());
     }
-    let mut rows = Vec::new();
+    let (mut rows, mut mountpoints) = (Vec::new(), BTreeSet::new());
     for (mount, number) in MountsFile::load(home)?.mount.into_iter().zip(1..) {
         let from = format!("[[mount]] {number}");
-        Options::parse(std::slice::from_ref(&mount.options), false)
+        let options = Options::parse(std::slice::from_ref(&mount.options), false)
             .with_context(|| format!("{}, {from}", path.display()))?;
+        let mut warnings = options.warnings();
+        if mount.subdir.split('/').any(|name| matches!(name, "." | "..")) {
+            warnings.push("`subdir` must be written without . and ..".to_owned());
+        }
+        if !mountpoints.insert(mount.at.clone()) {
+            warnings.push("an earlier entry has the same `at`: remove one".to_owned());
+        }
+        for warning in warnings {
+            print::note(format_args!("warning: {}, {from}: {warning}", path.display()));
+        }
         ensure!(
             mount.at.is_absolute(),
             "{}, {from}: `at` must be an absolute path",
@@ -123,12 +134,15 @@ fn mirrors(home: &Path) -> anyhow::Result<Vec<Vec<String>>> {
     Ok(rows)
 }
 
-fn show<F: ConfigFile>(home: &Path, set: &[String]) -> anyhow::Result<Vec<Vec<String>>> {
+fn show<F: Warnings>(home: &Path, set: &[String]) -> anyhow::Result<Vec<Vec<String>>> {
     let path = home.join(F::NAME);
     if !path.exists() {
         return Ok(Vec::new());
     }
-    let (_, settings) = F::in_force(home, set)?;
+    let (file, settings) = F::in_force(home, set)?;
+    for warning in file.warnings() {
+        print::note(format_args!("warning: {}: {warning}", path.display()));
+    }
     let row = |setting: Setting| {
         let from = match setting.origin {
             Origin::Line(line) => format!("line {line}"),

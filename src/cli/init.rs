@@ -12,9 +12,10 @@ use crate::crypto::Token;
 use crate::env;
 use crate::env::clock::{Clock, SystemClock};
 use crate::host::config::address::NodeAddress;
-use crate::host::config::node_dir::{NodeDir, server_name};
-use crate::host::config::{ConfigFile, MonitorFile, ServerFile, find};
+use crate::host::config::node_dir::{NodeDir, make_dir, server_name};
+use crate::host::config::{ConfigFile, MonitorFile, ServerFile, find, turn};
 use crate::host::text::print;
+use crate::node::listen_checks::{self, IfUnavailable};
 use crate::node::{create, fast_server, new_server, systemd};
 use crate::tools::admin::tokens;
 use crate::types::{Timestamp, TokenRole, Width, limits};
@@ -82,8 +83,10 @@ impl From<Shape> for Width {
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let dir = NodeDir::new(&arguments.dir)?;
+    let is_needed_now = arguments.listen.is_some() && !arguments.no_start;
+    let policy = if is_needed_now { IfUnavailable::Refuse } else { IfUnavailable::Warn };
     let address = match &arguments.listen {
-        Some(listen) => NodeAddress::parse(listen)?,
+        Some(listen) => listen_checks::node(listen, policy)?,
         None => NodeAddress::here(),
     };
     // Run all checks before anything is created.
@@ -92,6 +95,14 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         new_server::refuse_unless_free(disk, &name)?;
     }
     new_server::refuse_taken(&dir, &arguments.disks)?;
+    make_dir(dir.root(), 0o755)?;
+    let _turn = turn::take(dir.root())?;
+    create::refuse_unless_empty(dir.root())?;
+    let servers = match arguments.disks.len() {
+        0 => arguments.servers,
+        disks => u32::try_from(disks).context("too many disks")? + u32::from(arguments.fast),
+    };
+    listen_checks::ports(&address, servers, true, policy)?;
     let host = env::system::node().context("this machine has no name")?.host;
     let now = SystemClock::new().now();
     let expires = Timestamp { seconds: now.seconds + i64::try_from(tokens::FIRST_TOKEN_S)?, ..now };
@@ -102,10 +113,6 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     for (disk, name) in on_disks() {
         new_server::put_on_disk(&dir.of(&name), disk)?;
     }
-    let servers = match arguments.disks.len() {
-        0 => arguments.servers,
-        disks => u32::try_from(disks).context("too many disks")? + u32::from(arguments.fast),
-    };
     // The disks of one machine fail together, so they share a failure domain.
     create::add_servers(&dir, servers, |_| host.clone(), |number| address.server(number))?;
     if arguments.fast {

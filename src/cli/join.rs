@@ -4,14 +4,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
+use crate::crypto::Token;
 use crate::env::system::node;
-use crate::host::config::address::NodeAddress;
+use crate::host::config::address::{NodeAddress, resolve};
 use crate::host::config::node_dir::{NodeDir, make_dir};
-use crate::host::config::{ClientFile, ConfigFile, find};
+use crate::host::config::reachability::require_reachable_by;
+use crate::host::config::{ClientFile, ConfigFile, find, turn};
 use crate::host::text::print;
 use crate::node::join::{
-    add_disks, add_fast, ask, new_keys, require_fast_level, save, say_what_runs, write_node,
+    add_disks, add_fast, ask, connect, new_keys, require_fast_level, save, say_what_runs,
+    write_node,
 };
+use crate::node::listen_checks::{self, IfUnavailable};
 use crate::node::{create, fast_server, new_server, rejoin, systemd};
 use crate::tools::admin::{block_on, tokens};
 use crate::types::TokenRole;
@@ -98,11 +102,9 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         block_on(require_fast_level(monitor, &token))?;
     }
     make_dir(dir.root(), 0o755)?;
+    let _turn = turn::take(dir.root())?;
     create::refuse_unless_empty(dir.root())?;
-    let address = match &arguments.listen {
-        Some(listen) => NodeAddress::parse(listen)?,
-        None => NodeAddress::towards(monitor)?,
-    };
+    resolve(monitor)?;
     let name = match &arguments.name {
         Some(name) => name.clone(),
         None => node().context("this machine has no name")?.host,
@@ -119,9 +121,10 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
     new_server::refuse_taken(&dir, &arguments.disks)?;
     let keys = new_keys(token.role, !arguments.no_monitor)?;
-    let joined = block_on(ask(monitor, &token, name, &keys))?;
     match token.role {
         TokenRole::Node => {
+            let address = listen_address(arguments, monitor, &token, &disks)?;
+            let joined = block_on(ask(monitor, &token, name, &keys))?;
             write_node(&dir, &joined, &keys, &address, &disks, !arguments.no_monitor)?;
             say_what_runs(&joined, &address, &disks);
             let more =
@@ -135,6 +138,10 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             added?;
         }
         TokenRole::Client => {
+            if arguments.listen.is_some() {
+                print::note("warning: --listen is ignored, because this token is for a client");
+            }
+            let joined = block_on(ask(monitor, &token, name, &keys))?;
             save(dir.root(), &joined, 0, &keys)?;
             ClientFile { monitors: joined.monitors.clone() }.save(dir.root())?;
             print::line(format_args!(
@@ -147,4 +154,24 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the new node's address, after checking that the cluster can reach it there.
+fn listen_address(
+    arguments: &Arguments,
+    monitor: &str,
+    token: &Token,
+    disks: &rejoin::Disks,
+) -> anyhow::Result<NodeAddress> {
+    let answering = block_on(async { Ok(connect(monitor, token).await?.address().to_string()) })?;
+    let address = match &arguments.listen {
+        // Even with --no-start, because a mistyped host would cost the token.
+        Some(listen) => listen_checks::node(listen, IfUnavailable::Refuse)?,
+        None => NodeAddress::towards(&answering)?,
+    };
+    require_reachable_by(&address.agent(), &[answering])?;
+    let servers = (disks.returning.len() + disks.fresh.len()).max(1) + usize::from(arguments.fast);
+    let policy = if arguments.no_start { IfUnavailable::Warn } else { IfUnavailable::Refuse };
+    listen_checks::ports(&address, u32::try_from(servers)?, !arguments.no_monitor, policy)?;
+    Ok(address)
 }

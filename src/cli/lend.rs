@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{bail, ensure};
 
-use crate::host::config::{ConfigFile, ServerFile, find};
+use crate::host::config::{ConfigFile, ServerFile, find, turn};
 use crate::host::text::{print, size, words};
 use crate::node::lend::{as_server, create, drain, take_away};
 use crate::node::mount::lender::LentDir;
@@ -42,6 +42,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
     let Arguments { size, dir: disk } = arguments;
     ensure!(*size == 0 || *size >= BYTES_MIN, "that is too little: lend 100M or more");
     let cluster = find::cluster(cluster)?;
+    let turn = turn::take(&cluster.config_dir)?;
     let dir = LentDir::of(&cluster.config_dir);
     if let Ok(there) = fs::read_link(dir.path()) {
         ensure!(
@@ -58,7 +59,10 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
                 print::line("this machine lends nothing");
             }
             (Some(_), 0) => {
+                // A drain can take hours, and other commands must not wait for it.
+                drop(turn);
                 drain(&cluster, &dir).await?;
+                let _turn = turn::take(&cluster.config_dir)?;
                 // This makes the server exit, and keeps it from being restarted.
                 ServerFile::update(dir.path(), |file| file.removed = true)?;
                 take_away(&dir).await?;

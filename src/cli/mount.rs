@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use crate::host::agent::daemon::Daemon;
+use crate::host::text::print;
 use crate::node::mount::daemon;
 use crate::node::mount::options::{Options, Source};
 use crate::node::mount::request::{Launch, Request};
@@ -19,6 +20,7 @@ pub(super) const EXIT_FAILURE: u8 = 32;
 /// nodev, noexec, noatime, nonempty, sync_on_close (closing a file waits until it is durable),
 /// dirsync (changes of names and attributes wait until they are durable), sync (writes do too),
 /// inode32 (for 32-bit programs), idmap (allow idmapped mounts, for containers),
+/// map_acls (apply the client's --uid-map to the entries of ACLs too),
 /// nowalguard (unsafe: open SQLite databases in WAL mode that another mount is using),
 /// snapshot=NAME (mount that snapshot read-only), snapdir=NAME or
 /// snapdir=off (rename or hide .snapshot), memory=SIZE (for buffers and caches), log=FILE,
@@ -77,8 +79,12 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         Arguments { announce: true, .. } => Launch::Background,
         _ => Launch::Foreground,
     };
+    let options = Options::parse(&arguments.options, arguments.sloppy)?;
+    for warning in options.warnings() {
+        print::note(format_args!("warning: {warning}"));
+    }
     daemon::run(&Request {
-        options: Options::parse(&arguments.options, arguments.sloppy)?,
+        options,
         source: Source::parse(&arguments.source)?,
         option_lists: &arguments.options,
         sloppy: arguments.sloppy,

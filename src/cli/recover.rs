@@ -6,10 +6,11 @@ use anyhow::ensure;
 
 use super::options::consent;
 use crate::env::system::raise_descriptor_limit;
-use crate::host::config::address::NodeAddress;
 use crate::host::config::find;
 use crate::host::config::node_dir::NodeDir;
+use crate::host::config::reachability::refuse_loopback;
 use crate::host::text::{print, when};
+use crate::node::listen_checks::{self, IfUnavailable};
 use crate::node::recover::{Decision, Recovery};
 use crate::tools::admin::{block_on, tables};
 use crate::tools::recover::{Census, Place, Plan, SilentMachine};
@@ -84,7 +85,11 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         (None, None) if !arguments.disks.is_empty() => PathBuf::from(find::NODE_DIR),
         (dir, _) => find::node_dir(dir.as_deref(), cluster)?,
     };
-    let listen = arguments.listen.as_deref().map(NodeAddress::parse).transpose()?;
+    let listen = arguments.listen.as_deref();
+    let listen = listen.map(|text| listen_checks::node(text, IfUnavailable::Refuse)).transpose()?;
+    if let Some(Err(error)) = listen.as_ref().map(|it| refuse_loopback(&it.monitor())) {
+        print::note(format_args!("warning: {error:#}"));
+    }
     block_on(async {
         print::note("looking for monitors and metadata backups …");
         let dir = NodeDir::new(&dir)?;

@@ -21,8 +21,8 @@ use crate::fuse::{self, MountError};
 use crate::gui::links;
 use crate::host::agent::daemon::asked_to_end;
 use crate::host::agent::stages::{Role, Unit};
-use crate::host::config::find;
 use crate::host::config::node_dir::{AGENT, NodeDir, make_dir, mount_unit};
+use crate::host::config::{find, turn};
 use crate::host::text::path::quoted;
 use crate::host::text::print;
 use crate::node::deadline::{Deadline, READY_TIMEOUT};
@@ -100,15 +100,16 @@ enum Supervision {
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let dir = NodeDir::new(&arguments.dir)?;
     let asked = arguments.listen.as_deref().map(Target::asked).transpose()?;
-    let monitors = LocalMonitors::of(&dir);
-    if monitors.none_is_left() {
-        bail!("the cluster cannot start, because it has no monitor left. {}", monitors.advice());
-    }
     let mountpoints = mountpoints(&dir, &arguments.mount)?;
     let are_mounted = mountpoints.iter().all(|at| dir.process(&mount_unit(at).name).is_some());
     ensure!(are_mounted || may_mount()?, MountError::NotPermitted);
     make_dir(dir.root(), 0o755)?;
+    let turn = turn::take(dir.root())?;
     let lock = dir.lock()?;
+    let monitors = LocalMonitors::of(&dir);
+    if monitors.none_is_left() {
+        bail!("the cluster cannot start, because it has no monitor left. {}", monitors.advice());
+    }
     let Arguments { servers, data, parity, .. } = *arguments;
     let shape = Shape {
         servers,
@@ -139,7 +140,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             }
         };
         report(&dir, &supervision, arguments.listen.is_some()).await?;
-        drop((ports, lock));
+        drop((ports, lock, turn));
         let unseen = unseen(&dir)?;
         supervision.stay(&dir, &[broken, unseen].concat()).await
     })

@@ -16,7 +16,7 @@ use crate::env::system::files::{PUBLIC, SECRET, write_atomic};
 use crate::host::agent::stages::Role as UnitRole;
 use crate::host::config::node_dir::{AGENT, NodeDir, make_dir, server_name};
 use crate::host::config::{
-    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, ServerFile, find,
+    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, ServerFile, find, turn,
 };
 use crate::host::text::file;
 use crate::monitor::founding::{self, Founding, MemberKey};
@@ -205,9 +205,10 @@ pub(crate) fn refuse_unless_empty(dir: &Path) -> anyhow::Result<()> {
             dir.display()
         );
     }
-    // Ignore the lock of the `up` that is creating the cluster, and the directory that mkfs
+    // Ignore the locks of the command that is creating the cluster, and the directory that mkfs
     // creates.
-    let counts = |name: &OsStr| name != "up.lock" && name != "lost+found";
+    let counts =
+        |name: &OsStr| name != "up.lock" && name != turn::LOCK_FILE && name != "lost+found";
     if entries.any(|entry| entry.map_or(true, |entry| counts(&entry.file_name()))) {
         bail!(
             "{} is not empty and holds no cluster: choose another directory, or remove the files left by an interrupted `init` or `join`",

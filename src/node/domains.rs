@@ -52,12 +52,7 @@ async fn unite(dir: &NodeDir) -> anyhow::Result<bool> {
     if apart.is_empty() {
         return Ok(true);
     }
-    let main = new_server::there_of(dir, new_server::Kind::Main)?;
-    if !may_be_one(&status, &here) || !leaves_room(&admin, &main).await? {
-        return Ok(false);
-    }
-    // A new leader shows a dead server as up at first, so the earlier status may be wrong.
-    if !may_be_one(&admin.status().await?, &here) {
+    if !may_be_one(&status, &here) {
         return Ok(false);
     }
     let domain = match new_server::common_domain(dir)? {
@@ -65,16 +60,29 @@ async fn unite(dir: &NodeDir) -> anyhow::Result<bool> {
         None => new_server::free_domain(&Fleet::of(&admin).await?, &node()?.host),
     };
     for name in apart {
+        if !may_restart(dir, &admin, &here).await? {
+            return Ok(false);
+        }
         restart_in(dir, &admin, &name, &domain).await?;
     }
     log::info!("the servers of this machine are one failure domain, {domain}");
     Ok(true)
 }
 
-/// The servers of this machine that the monitors know as domains of their own.
+/// Returns the servers of this machine that the monitors know as domains of their own. They keep
+/// the order of `here`, because a merge that has paused continues with the first server's domain.
 fn apart(status: &Status, here: &[String]) -> Vec<String> {
-    let servers = status.servers.iter().filter(|one| one.domain == one.name);
-    servers.map(|one| one.name.clone()).filter(|name| here.contains(name)).collect()
+    let is_apart = |name: &&String| {
+        status.servers.iter().any(|one| one.name == **name && one.domain == **name)
+    };
+    here.iter().filter(is_apart).cloned().collect()
+}
+
+/// Returns true if the cluster can spare a server of this machine now.
+async fn may_restart(dir: &NodeDir, admin: &Admin, here: &[String]) -> anyhow::Result<bool> {
+    let main = new_server::there_of(dir, new_server::Kind::Main)?;
+    // A new leader shows a dead server as up at first, so the status counts only after the reports.
+    Ok(leaves_room(admin, &main).await? && may_be_one(&admin.status().await?, here))
 }
 
 /// Returns true if other machines have servers, and there is no problem that a restart could make
@@ -95,8 +103,7 @@ async fn leaves_room(admin: &Admin, here: &[String]) -> anyhow::Result<bool> {
         && then.volumes_full == now.volumes_full)
 }
 
-/// Restarts a server in a new domain. Returns once it is back and no stripe is at risk, so that the
-/// next server can be restarted.
+/// Restarts a server in a new domain. Returns once it is back and no stripe is at risk.
 async fn restart_in(dir: &NodeDir, admin: &Admin, name: &str, domain: &str) -> anyhow::Result<()> {
     let home = dir.of(name);
     ServerFile::update(&home, |file| file.domain = domain.to_owned())?;

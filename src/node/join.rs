@@ -66,27 +66,39 @@ pub(super) async fn call(
     request: &Request,
     level: u32,
 ) -> anyhow::Result<Option<Response>> {
-    let (request, invited) = (wire::encode(request), Invited::by(token.authority));
+    let request = wire::encode(request);
+    let mut attempts = 1..ATTEMPTS_MAX;
+    loop {
+        let is_last = attempts.next().is_none();
+        let connection = connect(monitor, token).await?;
+        if connection.level() < level {
+            return Ok(None);
+        }
+        // A retry with the same keys gets the same reply, even if the first attempt used up the
+        // token.
+        match connection.call(request.clone(), Vec::new(), ANSWER_TIMEOUT).await {
+            Ok((answer, _)) => {
+                match wire::decode(&answer).context("the monitor sent an invalid response")? {
+                    Response::Refused(Refusal::NoLeader) if !is_last => {}
+                    response => return Ok(Some(response)),
+                }
+            }
+            Err(error) if is_last => return Err(error).context("the monitor does not answer"),
+            Err(_) => {}
+        }
+        connection.close();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Connects to a monitor of the token's cluster as a guest. This does not use the token up.
+pub(crate) async fn connect(monitor: &str, token: &Token) -> anyhow::Result<Connection> {
+    let invited = Invited::by(token.authority);
     let mut attempts = 1..ATTEMPTS_MAX;
     loop {
         let is_last = attempts.next().is_none();
         match Connection::open_invited(monitor, &invited, CONNECT_TIMEOUT).await {
-            Ok(connection) if connection.level() < level => return Ok(None),
-            // A retry with the same keys gets the same reply, even if the first attempt used up the
-            // token.
-            Ok(connection) => match connection
-                .call(request.clone(), Vec::new(), ANSWER_TIMEOUT)
-                .await
-            {
-                Ok((answer, _)) => {
-                    match wire::decode(&answer).context("the monitor sent an invalid response")? {
-                        Response::Refused(Refusal::NoLeader) if !is_last => {}
-                        response => return Ok(Some(response)),
-                    }
-                }
-                Err(error) if is_last => return Err(error).context("the monitor does not answer"),
-                Err(_) => {}
-            },
+            Ok(connection) => return Ok(connection),
             Err(ConnectError::OtherCluster { address }) => bail!(
                 "the token is for a different cluster than {address}: check the address, or create a token there"
             ),
@@ -162,9 +174,14 @@ pub(crate) fn write_node(
     save(&dir.agent(), joined, 0, keys)?;
     save(&dir.client(), joined, 2, keys)?;
     ClientFile { monitors: joined.monitors.clone() }.save(&dir.client())?;
+    // The token is used up, so the node must be completed even if the monitors stop answering.
+    if let Err(error) = choose_domain_of_returning(dir, disks) {
+        print::note(format_args!(
+            "{error:#}. Check in `okapifs server list` that this machine has its own failure domain"
+        ));
+    }
     for ((server, readmitted), number) in disks.returning.iter().zip(1..) {
         readmitted.save(&server.home)?;
-        // The token is used up, so the node must be completed in any case.
         let claim = async { moved_disks::claim(&Admin::of_node(dir).await?, server).await };
         if let Err(error) = block_on(claim) {
             print::note(format_args!(
@@ -195,6 +212,15 @@ pub(crate) fn write_node(
         monitors: joined.monitors.clone(),
     };
     new_monitor::write(dir, &enrolled, &issued(joined, 3, keys), address.monitor())
+}
+
+/// Sets the failure domain of the first returning server. The others join it when they are attached.
+fn choose_domain_of_returning(dir: &NodeDir, disks: &Disks) -> anyhow::Result<()> {
+    let Some((first, _)) = disks.returning.first() else { return Ok(()) };
+    let fleet = block_on(async { Fleet::of(&Admin::of_node(dir).await?).await })?;
+    let moving = Vec::from_iter(disks.returning.iter().map(|(server, _)| server.name()));
+    let domain = moved_disks::domain_after_move(&fleet, first, &moving)?;
+    ServerFile::update(&first.home, |file| file.domain = domain)
 }
 
 fn has_monitor(joined: &Joined) -> bool {

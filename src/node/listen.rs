@@ -8,14 +8,14 @@
 //! address and moves them.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, ensure};
 
+use super::listen_checks::{self, IfUnavailable};
 use super::stop;
-use crate::env::system::ReservedPort;
-use crate::host::config::address::{NodeAddress, refuse_wildcard};
+use crate::host::config::address::NodeAddress;
 use crate::host::config::node_dir::{AGENT, NodeDir};
+use crate::host::config::reachability::{refuse_loopback, require_free_port};
 use crate::host::config::{AgentFile, ConfigFile, MonitorFile, ServerFile};
 use crate::host::text::print;
 use crate::wire::machines::host;
@@ -49,23 +49,10 @@ struct Move {
 impl Target {
     /// Parses the requested address, and checks that other machines can reach this machine there.
     pub(crate) fn asked(text: &str) -> anyhow::Result<Self> {
-        let address = NodeAddress::parse(text)?;
-        refuse_wildcard(&address.monitor())?;
-        let (host, own) = (address.host(), NodeAddress::here());
-        let advice = match own.is_loopback() {
-            true => "use this machine's address on your network".to_owned(),
-            false => format!("this machine is {} in its network", own.host()),
-        };
-        if address.is_loopback() {
-            bail!("no other machine can reach {host}, a loopback address: {advice}");
-        }
-        match ReservedPort::new(&format!("{host}:0")) {
-            Ok(_) => Ok(Self { address, is_asked: true }),
-            Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
-                bail!("{host} is not an address of this machine: {advice}")
-            }
-            Err(error) => Err(error).with_context(|| format!("cannot listen on {host}: {advice}")),
-        }
+        let address = listen_checks::node(text, IfUnavailable::Refuse)?;
+        refuse_loopback(&address.monitor())?;
+        ensure!(!address.monitor().ends_with(":0"), "other machines need fixed ports: omit :0");
+        Ok(Self { address, is_asked: true })
     }
 
     /// Returns the current address of the node in `dir`, if other machines can reach it.
@@ -87,12 +74,7 @@ pub(crate) fn settle(dir: &NodeDir, target: &Target) -> anyhow::Result<Stopped> 
     let own: BTreeSet<String> = listening(dir)?.into_iter().map(|(_, listen)| listen).collect();
     let (moves, host) = (moves(dir, target)?, target.address.host());
     for Move { name, to } in moves.iter().filter(|one| !own.contains(&one.to)) {
-        let taken = ReservedPort::again(to).err();
-        if taken.is_some_and(|error| error.kind() == ErrorKind::AddrInUse) {
-            bail!(
-                "{name} cannot listen at {to}, which is taken by another program: choose other ports, --listen {host}:PORT"
-            );
-        }
+        require_free_port(to).with_context(|| name.clone())?;
     }
     let mut stopped = Stopped::Nothing;
     if moves.iter().any(|one| dir.process(&one.name).is_some()) {

@@ -19,6 +19,7 @@ use crate::tools::admin::forecast::{Forecast, Work};
 use crate::tools::admin::{self, Admin, unexpected};
 use crate::types::level::MACHINES_LEVEL;
 use crate::types::{ServerDuty, ServerState};
+use crate::wire::admin::ServerStatus;
 use crate::wire::machines::host;
 use crate::wire::metadata::{Refusal, Request, Response};
 
@@ -46,8 +47,9 @@ pub(crate) fn take_in(dir: &NodeDir, disk: &Path, listen: Option<&str>) -> anyho
     );
     disks::refuse_copies(&found)?;
     admin::run(&cluster, async |admin| {
+        let moving = Vec::from_iter(found.iter().map(DiskServer::name));
         for server in &found {
-            move_here(admin, dir, server, listen, cluster.monitors.clone()).await?;
+            move_here(admin, dir, server, &moving, listen, cluster.monitors.clone()).await?;
         }
         match AgentLink::connect(dir).await? {
             Some(agent) => agent.refresh().await?,
@@ -61,6 +63,7 @@ async fn move_here(
     admin: &Admin,
     dir: &NodeDir,
     server: &DiskServer,
+    moving: &[&str],
     listen: Option<&str>,
     monitors: Vec<String>,
 ) -> anyhow::Result<()> {
@@ -78,11 +81,10 @@ async fn move_here(
     let was_here = dir.of(name).is_symlink() && host(&file.listen) == host(port.address());
     let listen = listen.unwrap_or(if was_here { &file.listen } else { port.address() }).to_owned();
     claim(admin, server).await?;
-    if let Some(domain) = new_server::known_domain(&fleet, name) {
-        if domain != file.domain {
-            Forecast::of(admin, Work::Arrival { server: name, domain: &domain }).await.print();
-        }
-        ServerFile::update(&server.home, |file| file.domain = domain)?;
+    let domain = domain_after_move(&fleet, server, moving)?;
+    ServerFile::update(&server.home, |file| file.domain.clone_from(&domain))?;
+    if domain != file.domain {
+        Forecast::of(admin, Work::Arrival { server: name, domain: &domain }).await.print();
     }
     server.attach(dir, listen, monitors)?;
     print::line(format_args!("{name} has moved to {}, with its data", server.home.display()));
@@ -92,6 +94,42 @@ async fn move_here(
         ));
     }
     Ok(())
+}
+
+/// Returns the failure domain of one of the servers that are `moving` to this machine. `fleet` must
+/// be from before the server's [`claim`].
+///
+/// A machine without servers takes over the domain, which may be a rack, unless the old machine
+/// keeps a server in it. That machine may be off now only because its disk had to be removed.
+pub(super) fn domain_after_move(
+    fleet: &Fleet,
+    server: &DiskServer,
+    moving: &[&str],
+) -> anyhow::Result<String> {
+    let stays = |other: &&ServerStatus| !moving.contains(&other.name.as_str());
+    // After an interrupted move, the monitors list a moving server here with its old domain.
+    let has_servers = fleet.machine(&fleet.own_id).is_some_and(|own| own.servers.iter().any(stays));
+    if has_servers && let Some(domain) = new_server::known_domain(fleet, server.name()) {
+        return Ok(domain);
+    }
+    let (name, domain) = (server.name(), ServerFile::load(&server.home)?.domain);
+    let mut users = fleet.machines();
+    users.retain(|machine| machine.servers.iter().any(|it| it.domain == domain && stays(it)));
+    if users.iter().any(|machine| machine.has_member(name)) {
+        let own = new_server::new_domain(fleet)?;
+        print::note(format_args!(
+            "{name} gets the failure domain {own}, because its old machine still uses {domain}"
+        ));
+        return Ok(own);
+    }
+    if let Some(other) = users.first() {
+        print::note(format_args!(
+            "{name} shares the failure domain {domain} with {}: unless they fail together, change `domain` in {}",
+            other.name,
+            server.home.join(ServerFile::NAME).display()
+        ));
+    }
+    Ok(domain)
 }
 
 /// Has the monitors record that the server is on this machine, if their level allows.

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 
 use super::listen::{self, Stopped, Target};
 use super::ports::{self, ANY_PORT};
@@ -28,6 +28,11 @@ pub(crate) struct Shape {
 /// A mountpoint with a running mount of this cluster is not accessed. That mount responds only
 /// while its monitor runs, and the monitor may not have been started yet.
 pub(crate) fn mountpoints(dir: &NodeDir, wanted: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
+    ensure!(
+        wanted.is_empty() || !dir.root().to_string_lossy().contains(','),
+        "{} has a comma in it, which mount options cannot carry: choose another directory",
+        dir.root().display()
+    );
     let before = dir.mounts().unwrap_or_default();
     let mut found = Vec::new();
     for path in wanted {
@@ -40,7 +45,14 @@ pub(crate) fn mountpoints(dir: &NodeDir, wanted: &[PathBuf]) -> anyhow::Result<V
                 fuse::usable(path, fuse::Wanted { nonempty, ..fuse::Wanted::default() })?
             }
         };
-        found.push(path);
+        ensure!(
+            !dir.root().starts_with(&path),
+            "a mount on {} would hide the cluster's own directory: choose another mountpoint",
+            path.display()
+        );
+        if !found.contains(&path) {
+            found.push(path);
+        }
     }
     Ok(found)
 }

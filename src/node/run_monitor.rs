@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::env::task;
 use crate::host::agent::daemon::{Daemon, serving_runtime, until_asked};
 use crate::host::config::address::refuse_wildcard;
-use crate::host::config::{ConfigFile, MonitorFile, find};
+use crate::host::config::{ConfigFile, MonitorFile, Warnings, find};
 use crate::monitor::{self, Bootstrap, Config, Milestone, RunError};
 use crate::types::{Incarnation, MonitorId};
 
@@ -21,7 +21,7 @@ const REBUILD_AFTER_S: u64 = 900;
 
 /// Runs the monitor in `dir` until it is asked to end. `overrides` are `KEY=VALUE` settings.
 pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::Result<()> {
-    let (file, _) = MonitorFile::in_force(dir, overrides)?;
+    let file = MonitorFile::for_start(dir, overrides)?;
     if file.removed {
         bail!(
             "the monitor in {0} was removed from the cluster and cannot come back: remove {0}; `okapifs monitor add` makes another",

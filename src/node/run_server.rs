@@ -14,7 +14,7 @@ use crate::fuse;
 use crate::host::agent::daemon::{Daemon, serving_runtime, until_asked};
 use crate::host::config::address::refuse_wildcard;
 use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{ConfigFile, ServerFile, find, member_disk};
+use crate::host::config::{ConfigFile, ServerFile, Warnings, find, member_disk};
 use crate::server::store::Limits;
 use crate::server::{self, Config, JoinError, RunError};
 use crate::wire::servers::{Description, Drive};
@@ -32,7 +32,7 @@ const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the server in `dir` until it is asked to end. `overrides` are `KEY=VALUE` settings.
 pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::Result<()> {
-    let (file, _) = ServerFile::in_force(dir, overrides)?;
+    let file = ServerFile::for_start(dir, overrides)?;
     if file.removed {
         bail!("the server in {0} was removed from the cluster: remove {0}", dir.display());
     }

@@ -487,6 +487,8 @@ fn config_shows_the_effective_settings_and_their_sources() {
     command.args(["config", &server, "--set", "capacity_bytes=7"]);
     command.env("OKAPIFS_SERVER_DOMAIN", "rack");
     let shown = success(&mut command);
+    let said = text(&command.output().expect("run"));
+    assert!(said.contains("`capacity_bytes` allows only 7 bytes"), "{said}");
     let of = |key: &str| {
         let mut lines = shown.lines().filter(|line| line.split_whitespace().nth(1) == Some(key));
         lines.next().unwrap_or_else(|| panic!("no {key} in {shown}")).to_owned()

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::Output;
 use std::time::Duration;
@@ -10,10 +11,10 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::common::cluster::{OKAPIFS, need_fuse, pids_in, print_logs, text};
+use crate::common::cluster::{OKAPIFS, need_fuse, pids_in, print_logs, success, text};
 use crate::common::daemons::{abort_mounts_in, kill_all};
 use crate::common::net::Net;
-use crate::common::runner::{runs_in, tests};
+use crate::common::runner::{only_if_long, runs_in, tests};
 use crate::common::{stays, wait_until};
 
 /// For what takes some seconds on a machine that has nothing else to do.
@@ -23,7 +24,11 @@ tests![
     a_cluster_of_one_machine_gets_others,
     the_first_machine_avoids_the_domain_of_one_that_has_not_started,
     no_server_is_restarted_for_a_merge_while_another_is_dead: Waits,
+    a_merge_pauses_when_a_server_dies_between_its_restarts: Waits,
     three_monitors_move_at_once,
+    a_node_gets_an_address_that_others_can_reach,
+    a_moved_disk_leaves_the_domain_of_its_old_machine,
+    concurrent_commands_keep_each_others_changes,
 ];
 
 /// Hosts with a directory each; the first has a mount. All of it ends with this value.
@@ -65,6 +70,16 @@ impl Site {
         let output = self.say(host, before, after);
         assert!(!output.status.success(), "{before:?} {after:?}: {}", text(&output));
         text(&output)
+    }
+
+    /// Creates and starts a cluster on the first host. Returns its first token.
+    fn init(&self, flags: &[&str]) -> String {
+        let said = self.done(1, &["init", "--listen", &self.net.ip(1)], flags);
+        self.start_agent(1);
+        wait_until("a server has registered", SLOW, || {
+            self.all("servers", "name").pop().ok_or("none")
+        });
+        said.split_whitespace().find(|word| word.starts_with("okapi1")).expect("a token").to_owned()
     }
 
     /// A host joins the first one. All hosts here have the same name.
@@ -221,6 +236,127 @@ fn no_server_is_restarted_for_a_merge_while_another_is_dead() {
 
     site.start_agent(3);
     site.wait_for_domains(5, 3);
+}
+
+fn a_merge_pauses_when_a_server_dies_between_its_restarts() {
+    only_if_long("it waits for a server's timeout");
+    let site = Site::new(3);
+    site.listen();
+    site.join(2, &["--no-monitor"]);
+    site.join(3, &["--no-monitor"]);
+    // This lock holds the merge up when it changes the first server's configuration.
+    let lock = File::open(site.home(1).join("server-1")).expect("opened");
+    lock.lock().expect("locked");
+    let inode = format!(":{} ", lock.metadata().expect("it exists").ino());
+    site.start_agent(2);
+    site.start_agent(3);
+    site.wait_for_domains(5, 5);
+    wait_until("the merge has begun", SLOW, || {
+        let locks = fs::read_to_string("/proc/locks").expect("read");
+        let waits = locks.lines().any(|line| line.contains("->") && line.contains(&inode));
+        waits.then_some(()).ok_or(locks)
+    });
+    kill_all(|| pids_in(&site.home(3)));
+    wait_until("the dead server is noticed", SLOW, || {
+        site.all("servers", "state").iter().any(|state| state != "up").then_some(()).ok_or("all up")
+    });
+    drop(lock);
+    stays("the merge pauses", Duration::from_secs(10), || {
+        let file = fs::read_to_string(site.home(1).join("server-2/server.toml")).expect("read");
+        file.contains("domain = \"server-2\"")
+    });
+    site.start_agent(3);
+    site.wait_for_domains(5, 3);
+}
+
+fn a_node_gets_an_address_that_others_can_reach() {
+    let site = Site::new(3);
+    let (first, second) = (site.net.ip(1), site.net.ip(2));
+    let shell = |host, script: &str| {
+        let mut command = site.net.command(host, "unshare");
+        success(command.args(["--mount", "sh", "-ec", script, OKAPIFS]).current_dir(&site.dir))
+    };
+    let refuses = |host, command: &[&str], listen: &str, why: &str| {
+        let said = site.refused(host, command, &["--listen", listen]);
+        assert!(said.contains(why), "{command:?} {listen}: {said}");
+    };
+    refuses(1, &["init"], "0.0.0.0", "cannot reach");
+    refuses(1, &["init"], &second, "not an address of this machine");
+    let token = site.init(&[]);
+    for command in [["server", "add"], ["monitor", "add"]] {
+        refuses(1, &command, &first, "write HOST:PORT");
+        refuses(1, &command, &format!("{first}:7001"), "is taken");
+        refuses(1, &command, &format!("{second}:7001"), "not an address of this machine");
+    }
+    let join = ["join", &first, &token, "--dir"];
+    refuses(2, &join, "127.0.1.1", "a loopback address");
+    refuses(2, &join, "[::0]", "cannot reach");
+    refuses(2, &join, &first, "not an address of this machine");
+    shell(2, "echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind");
+    refuses(2, &join, "127.0.1.1", "a loopback address");
+    let said = shell(1, &format!(r#"! "$0" join {first} {token} --dir beside 2>&1"#));
+    assert!(said.contains("is taken"), "{said}");
+
+    // The token is still unused. The resolver prefers an address at which no monitor listens.
+    for host in 1..=3 {
+        shell(host, &format!("ip address add 2001:db8::{host}/64 dev eth0 nodad"));
+    }
+    fs::write(site.dir.path().join("hosts"), format!("2001:db8::1 one\n{first} one\n"))
+        .expect("written");
+    let said =
+        shell(2, &format!(r#"mount --bind hosts /etc/hosts; "$0" join one {token} --dir host2"#));
+    assert!(said.contains(&format!("{second}:7003")), "{said}");
+
+    shell(3, "ip -4 address flush dev eth0; ip -6 route add default via 2001:db8::1");
+    let said = site.done(3, &["init"], &[]);
+    assert!(said.contains("join [2001:db8::3]:7001"), "{said}");
+}
+
+fn a_moved_disk_leaves_the_domain_of_its_old_machine() {
+    let site = Site::new(2);
+    site.init(&["--servers", "3"]);
+    site.wait_for_domains(3, 1);
+    let disk = site.dir.path().join("disk");
+    fs::create_dir(&disk).expect("made");
+    kill_all(|| pids_in(&site.home(1)));
+    for name in ["server-2", "server-3"] {
+        fs::rename(site.home(1).join(name), disk.join(name)).expect("moved");
+    }
+    site.start_agent(1);
+    site.wait_for_domains(3, 1);
+    site.join(2, &["--no-monitor", "--disk", disk.to_str().expect("UTF-8")]);
+    let domain = |home: PathBuf| {
+        let file = fs::read_to_string(home.join("server.toml")).expect("read");
+        file.parse::<toml::Table>().expect("TOML")["domain"].clone()
+    };
+    assert_ne!(domain(disk.join("server-2")), domain(site.home(1).join("server-1")));
+    assert_eq!(domain(disk.join("server-2")), domain(disk.join("server-3")));
+}
+
+fn concurrent_commands_keep_each_others_changes() {
+    let site = &Site::new(1);
+    let path = |name: &str| site.dir.path().join(name).display().to_string();
+    let said = site.refused(1, &["up", "--detach", "--mount", &path("host1")], &[]);
+    assert!(said.contains("would hide"), "{said}");
+    std::thread::scope(|scope| {
+        for at in ["a", "b"].map(path) {
+            scope.spawn(move || {
+                let flags = ["--servers=1", "--parity=0", "--mount", &at, "--mount", &at];
+                site.done(1, &["up", "--detach"], &flags)
+            });
+        }
+    });
+    let mounts = fs::read_to_string(site.home(1).join("mounts.toml")).expect("read");
+    assert_eq!(mounts.matches("\nat = ").count(), 2, "{mounts}");
+
+    let said = site.refused(1, &["server", "add"], &["--disk", &path("a")]);
+    assert!(said.contains("is on OkapiFS"), "{said}");
+    fs::create_dir(path("disk")).expect("made");
+    let add = || site.say(1, &["server", "add"], &["--disk", &path("disk")]).status.success();
+    std::thread::scope(|scope| {
+        let other = scope.spawn(add);
+        assert_ne!(add(), other.join().expect("it ends"), "a disk gets exactly one server");
+    });
 }
 
 /// An agent that was told where it is, and nobody else: so an interruption may leave it.

@@ -1,7 +1,7 @@
 //! The listen addresses of a node's processes: one host with consecutive ports.
 
 use std::io;
-use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::os::fd::AsRawFd;
 
 use anyhow::{Context, bail};
@@ -9,8 +9,8 @@ use anyhow::{Context, bail};
 use super::find::{self, DEFAULT_PORT};
 use crate::wire::machines::host;
 
-/// An internet address that never replies (RFC 5737), used to look up the default route.
-const SOMEWHERE: &str = "192.0.2.1:9";
+/// Internet addresses that never reply (RFC 5737 and 3849), used to look up the default routes.
+const SOMEWHERE: [&str; 2] = ["192.0.2.1:9", "[2001:db8:ffff::1]:9"];
 /// The highest allowed first port. It leaves ports for a node's maximum of a thousand servers.
 const PORT_MAX: u16 = 64_000;
 
@@ -47,8 +47,7 @@ impl NodeAddress {
 
     /// Returns this machine's source address on the route to `other` (`host:port`).
     pub(crate) fn towards(other: &str) -> anyhow::Result<Self> {
-        let explain = || format!("{other} cannot be looked up: write HOST[:PORT]");
-        let target = other.to_socket_addrs().with_context(explain)?.next().with_context(explain)?;
+        let target = resolve(other)?;
         let any = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         // Connecting a UDP socket sends nothing; it only makes the kernel select a source address.
         let socket = UdpSocket::bind(any).and_then(|socket| {
@@ -60,6 +59,11 @@ impl NodeAddress {
         });
         let host = match socket.with_context(|| format!("there is no route to {other}"))?.ip() {
             IpAddr::V4(ip) => ip.to_string(),
+            IpAddr::V6(ip) if ip.is_unicast_link_local() => {
+                bail!(
+                    "this machine reaches {other} only from a link-local address: add --listen HOST"
+                )
+            }
             IpAddr::V6(ip) => format!("[{ip}]"),
         };
         Ok(Self { host, port: DEFAULT_PORT })
@@ -68,8 +72,8 @@ impl NodeAddress {
     /// Returns this machine's source address on the route to the internet, or the loopback address
     /// if there is no such route.
     pub(crate) fn here() -> Self {
-        Self::towards(SOMEWHERE)
-            .unwrap_or_else(|_| Self { host: "127.0.0.1".to_owned(), port: DEFAULT_PORT })
+        let routed = SOMEWHERE.iter().find_map(|target| Self::towards(target).ok());
+        routed.unwrap_or_else(|| Self { host: "127.0.0.1".to_owned(), port: DEFAULT_PORT })
     }
 
     /// Returns true if the host resolves to a loopback address, which other machines cannot reach.
@@ -102,6 +106,12 @@ impl NodeAddress {
         let port = if self.port == 0 { 0 } else { self.port.saturating_add(after) };
         format!("{}:{port}", self.host)
     }
+}
+
+/// Returns the first address of `host:port`.
+pub(crate) fn resolve(address: &str) -> anyhow::Result<SocketAddr> {
+    let explain = || format!("{address} cannot be looked up: write HOST[:PORT]");
+    address.to_socket_addrs().with_context(explain)?.next().with_context(explain)
 }
 
 /// With IPv6 privacy extensions the kernel prefers a temporary source address, which is gone after

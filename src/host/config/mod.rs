@@ -9,6 +9,8 @@
 //! | [`node_dir`] | the directory of a node, and the members in it |
 //! | [`member_disk`] | reaches a member's directory without hanging on a dead disk |
 //! | [`address`] | the addresses at which a node's processes listen |
+//! | [`reachability`], `warnings` | find addresses and other values that cannot work |
+//! | [`turn`] | makes commands that change the configuration wait for each other |
 //! | [`find`] | finds the cluster by a flag, a mounted path (`xattr`) or a process (`running`) |
 
 pub(crate) mod address;
@@ -20,11 +22,15 @@ pub(crate) mod member_disk;
 mod mirrors;
 pub(crate) mod node_dir;
 pub(crate) mod overrides;
+pub(crate) mod reachability;
 pub(crate) mod running;
+pub(crate) mod turn;
 mod values;
+mod warnings;
 pub(crate) mod xattr;
 
 pub(crate) use files::{
     AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountEntry, MountsFile, ServerFile,
 };
 pub(crate) use mirrors::{MirrorEntry, MirrorsFile};
+pub(crate) use warnings::Warnings;

@@ -13,7 +13,7 @@ use crate::client::{Config, MemoryBudget, Snapdir, View};
 use crate::env::system::memory;
 use crate::fuse::MountFlags;
 use crate::host::config::find;
-use crate::host::text::{print, size};
+use crate::host::text::{self, print, size};
 use crate::types::limits::NAME_MAX;
 use crate::wire::claims::Hold;
 
@@ -131,6 +131,7 @@ pub(crate) const TABLE: &[(&str, Enforcer, Syntax)] = &[
     // OkapiFS's own options.
     ("sync_on_close", Client, Switch(|to| to.sync_on_close = true)),
     ("inode32", Client, Switch(|to| to.inode32 = true)),
+    ("map_acls", Client, Switch(|to| to.view.maps_acls = true)),
     ("nowalguard", Client, Switch(|to| to.view.no_wal_guard = true)),
     ("snapshot", Client, Checked(Options::set_snapshot)),
     ("snapdir", Client, Checked(Options::set_snapdir)),
@@ -216,6 +217,25 @@ impl Options {
         self.memory.unwrap_or_else(|| MemoryBudget::within(memory::available_bytes()))
     }
 
+    /// Returns a sentence for each value that is valid, but probably does not do what was meant.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let mut found = Vec::new();
+        if let Snapdir::Named(name) = &self.view.snapdir
+            && looks_like_a_switch(name)
+        {
+            found.push(format!(
+                "snapdir={name} renames .snapshot, so no file can be called {name:?}: write snapdir=off to hide it, or omit the option to keep it"
+            ));
+        }
+        if self.memory.is_some_and(|budget| budget.bytes() > memory::available_bytes()) {
+            found.push(format!(
+                "memory= is more than the {} that this mount can get: lower it, or omit it",
+                print::bytes(memory::available_bytes())
+            ));
+        }
+        found
+    }
+
     /// Applies one option. Returns false if it is unknown.
     fn take(&mut self, word: &str) -> anyhow::Result<bool> {
         if word == "remount" {
@@ -285,6 +305,14 @@ pub(super) fn words(list: &str) -> impl Iterator<Item = &str> {
         c == ',' && !is_quoted
     };
     list.split(ends).filter(|word| !word.is_empty())
+}
+
+/// `hidden` and `visible` are values of the ZFS property `snapdir`.
+fn looks_like_a_switch(name: &str) -> bool {
+    let others = ["hidden", "hide", "visible", "enable", "enabled"];
+    text::words::is_off(name)
+        || text::words::yes_or_no(name).is_ok()
+        || others.contains(&name.to_lowercase().as_str())
 }
 
 fn file_name(option: &str, value: &str) -> anyhow::Result<String> {
@@ -406,6 +434,19 @@ mod tests {
         for text in ["snapshot", "snapshot=", "snapdir=..", "snapdir=a/b"] {
             parse(text).expect_err(text);
         }
+    }
+
+    #[test]
+    fn values_that_were_probably_not_meant_cause_a_warning() {
+        let count =
+            |text: &str| Options::parse(&[text.to_owned()], false).unwrap().warnings().len();
+        for name in ["no", "none", "false", "OFF", "0", "on", "hidden"] {
+            assert_eq!(count(&format!("snapdir={name}")), 1, "{name}");
+        }
+        assert_eq!(
+            ["memory=512T", "snapdir=off,memory=256M", "snapdir=.zfs"].map(count),
+            [1, 0, 0]
+        );
     }
 
     #[test]

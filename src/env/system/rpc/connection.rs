@@ -38,6 +38,7 @@ struct Inner {
     pending: Arc<Pending>,
     next_id: AtomicU64,
     agreed: Agreed,
+    address: SocketAddr,
 }
 
 /// The result of the handshake.
@@ -113,10 +114,10 @@ impl Connection {
     async fn open_within(
         timeout: Duration,
         address: &str,
-        greeted: impl Future<Output = Result<(Stream, Agreed), ConnectError>>,
+        greeted: impl Future<Output = Result<(Stream, Agreed, SocketAddr), ConnectError>>,
     ) -> Result<(Self, mpsc::UnboundedReceiver<Vec<u8>>), ConnectError> {
         match tokio::time::timeout(timeout, greeted).await {
-            Ok(greeted) => greeted.map(|(stream, agreed)| Self::start(stream, agreed)),
+            Ok(greeted) => greeted.map(|(stream, agreed, at)| Self::start(stream, agreed, at)),
             Err(_) => Err(ConnectError::TimedOut { address: address.to_owned(), timeout }),
         }
     }
@@ -187,17 +188,26 @@ impl Connection {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
+    /// Returns the address that answered. A host name can have several.
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.0.address
+    }
+
     /// Closes the connection for all its clones; calls under way fail.
     pub fn close(&self) {
         self.0.link.close();
     }
 
-    fn start(stream: Stream, agreed: Agreed) -> (Self, mpsc::UnboundedReceiver<Vec<u8>>) {
+    fn start(
+        stream: Stream,
+        agreed: Agreed,
+        address: SocketAddr,
+    ) -> (Self, mpsc::UnboundedReceiver<Vec<u8>>) {
         let link = Link::start(stream);
         let pending = Arc::new(Pending::new());
         let (notices, received) = mpsc::unbounded_channel();
         task::spawn(receive(Arc::clone(&link), Arc::clone(&pending), notices));
-        let inner = Inner { link, pending, next_id: AtomicU64::new(1), agreed };
+        let inner = Inner { link, pending, next_id: AtomicU64::new(1), agreed, address };
         (Self(Arc::new(inner)), received)
     }
 }
@@ -227,7 +237,7 @@ async fn greet(
     target: Target<'_>,
     credentials: &Credentials,
     incarnation: Incarnation,
-) -> Result<(Stream, Agreed), ConnectError> {
+) -> Result<(Stream, Agreed, SocketAddr), ConnectError> {
     let connector = &TlsConnector::from(credentials.client_config());
     greet_first(target, |address| async move {
         let failed = |error| target.failed(&error);
@@ -264,7 +274,7 @@ async fn dial(target: Target<'_>, address: SocketAddr) -> Result<BufReader<Strea
 async fn greet_invited(
     target: Target<'_>,
     invited: &Invited,
-) -> Result<(Stream, Agreed), ConnectError> {
+) -> Result<(Stream, Agreed, SocketAddr), ConnectError> {
     let connector = &TlsConnector::from(invited.client_config());
     greet_first(target, |address| async move {
         let tls = connector.connect(invited.server_name(), dial(target, address).await?).await;
@@ -305,16 +315,19 @@ async fn say_hello(
 
 /// Tries the handshake at each of the target's addresses, and returns the first success. A host
 /// name may stand for several machines, and some of its addresses may be unreachable.
-async fn greet_first<T, Greeted: Future<Output = Result<T, ConnectError>>>(
+async fn greet_first<Greeted: Future<Output = Result<(Stream, Agreed), ConnectError>>>(
     target: Target<'_>,
     greet: impl Fn(SocketAddr) -> Greeted,
-) -> Result<T, ConnectError> {
+) -> Result<(Stream, Agreed, SocketAddr), ConnectError> {
     let unresolvable =
         |reason: String| ConnectError::Unresolvable { address: target.address.to_owned(), reason };
-    let addresses = tokio::net::lookup_host(target.address)
-        .await
-        .map_err(|error| unresolvable(error.to_string()))?;
-    let greeted = first_success(addresses.map(greet), NEXT_ADDRESS_AFTER).await;
+    let addresses =
+        socket::resolve(target.address).await.map_err(|error| unresolvable(error.to_string()))?;
+    let attempt = |at| {
+        let greeted = greet(at);
+        async move { greeted.await.map(|(stream, agreed)| (stream, agreed, at)) }
+    };
+    let greeted = first_success(addresses.into_iter().map(attempt), NEXT_ADDRESS_AFTER).await;
     greeted.unwrap_or_else(|| Err(unresolvable("the host has no address".to_owned())))
 }
 

@@ -1,0 +1,58 @@
+//! Checks `--listen` before a token is used or a member is created.
+
+use crate::host::config::address::NodeAddress;
+use crate::host::config::node_dir::{AGENT, NodeDir};
+use crate::host::config::reachability::{
+    require_free_port, require_host_and_port, require_one_host, require_own_host,
+    require_reachable_by,
+};
+use crate::host::config::{ClientFile, ConfigFile};
+use crate::host::text::print;
+
+/// What to do if this machine cannot listen at an address now.
+#[derive(Clone, Copy)]
+pub(crate) enum IfUnavailable {
+    Refuse,
+    /// The directory may be meant for a later start, or for another machine.
+    Warn,
+}
+
+impl IfUnavailable {
+    fn apply(self, checked: anyhow::Result<()>) -> anyhow::Result<()> {
+        if let (Self::Warn, Err(error)) = (self, &checked) {
+            print::note(format_args!("warning: {error:#}"));
+            return Ok(());
+        }
+        checked
+    }
+}
+
+/// Reads a node's `HOST[:PORT]`, and checks the host.
+pub(crate) fn node(text: &str, policy: IfUnavailable) -> anyhow::Result<NodeAddress> {
+    let address = NodeAddress::parse(text)?;
+    require_one_host(&address.monitor())?;
+    policy.apply(require_own_host(&address.monitor()))?;
+    Ok(address)
+}
+
+/// Checks that the ports of a new node are free.
+pub(crate) fn ports(
+    address: &NodeAddress,
+    servers: u32,
+    has_monitor: bool,
+    policy: IfUnavailable,
+) -> anyhow::Result<()> {
+    let mut all = Vec::from_iter(has_monitor.then(|| address.monitor()));
+    all.push(address.agent());
+    all.extend((1..=servers).map(|number| address.server(number)));
+    policy.apply(all.iter().try_for_each(|listen| require_free_port(listen)))
+}
+
+/// Checks the `HOST:PORT` of one more server or monitor of a node.
+pub(crate) fn member(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
+    require_host_and_port(listen)?;
+    require_one_host(listen)?;
+    require_reachable_by(listen, &ClientFile::in_force(&dir.client(), &[])?.0.monitors)?;
+    let policy = dir.process(AGENT).map_or(IfUnavailable::Warn, |_| IfUnavailable::Refuse);
+    policy.apply(require_own_host(listen).and_then(|()| require_free_port(listen)))
+}
