@@ -120,6 +120,7 @@ async fn new(arguments: &New, cluster: &find::Cluster, admin: &Admin) -> anyhow:
     };
     let policy = arguments.policy.change(usual)?;
     let monitor = arguments.monitor(role, &policy)?;
+    policy::warn_of_missing_subtree(admin, &policy).await?;
     let grant = TokenGrant { role, name: arguments.name.clone(), policy, monitor };
     let lifetime_s =
         arguments.expires.unwrap_or(if arguments.reusable { FOREVER_S } else { LIFETIME_S });

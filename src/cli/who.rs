@@ -14,7 +14,8 @@ use crate::types::level::ACTIVITY_LEVEL;
 /// and it disturbs no program. It needs an administrator's client.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
-    /// Show only this file and its directory, and also the programs that have the file open.
+    /// Show only this file and its directory, and also the programs that have the file open. For a
+    /// directory, show the locks, writers and waits in its tree.
     file: Option<PathBuf>,
 
     /// Print JSON (described in docs/reference/json.md).

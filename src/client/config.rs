@@ -52,6 +52,8 @@ pub(crate) struct View {
     pub(crate) dirsync: bool,
     /// Whether programs may open a SQLite database in WAL mode while another mount uses it.
     pub(crate) no_wal_guard: bool,
+    /// Whether the client's ID map also applies to the entries of ACLs.
+    pub(crate) maps_acls: bool,
     /// The directory that an earlier process has mounted. It may no longer have the configured
     /// path.
     pub(crate) root: Option<Ino>,

@@ -6,7 +6,7 @@ use data_encoding::HEXLOWER;
 
 use super::mount_state::Shared;
 use crate::types::{Errno, Ino};
-use crate::wire::feed::Polled;
+use crate::wire::feed::{Kind, Polled};
 use crate::wire::{decode, encode};
 
 /// A running call blocks upgrades and `umount`, so a poll does not wait for an outage to end.
@@ -19,8 +19,11 @@ pub(super) async fn poll(my: &Shared, dir: Ino, hex: &[u8]) -> Result<Vec<u8>, E
     let asking = async { Ok(session.decrypt_changes(session.changes(dir, cursor).await?).await) };
     let mut page =
         tokio::time::timeout(POLL_TIMEOUT, asking).await.unwrap_or(Err(Errno::Unreachable))?;
-    for replaced in page.changes.iter_mut().flat_map(|change| &mut change.replaced) {
-        *replaced = Ino(my.nodes.node(*replaced).0);
+    for change in &mut page.changes {
+        let removed = (change.kind == Kind::Removed).then_some(&mut change.ino);
+        for unlinked in removed.into_iter().chain(&mut change.replaced) {
+            *unlinked = Ino(my.nodes.node(*unlinked).0);
+        }
     }
     Ok(encode(&Polled { dir: (session.cluster, dir), session: session.id(), page }))
 }

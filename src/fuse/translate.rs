@@ -50,17 +50,11 @@ pub enum Numbers {
 }
 
 impl Numbers {
-    const LOW: u64 = (1 << 30) - 1;
-
     /// Returns the number that the kernel and programs see for an inode.
-    fn shown(self, Ino(ino): Ino) -> u64 {
+    fn shown(self, ino: Ino) -> u64 {
         match self {
-            Self::Whole => ino,
-            Self::Narrow => {
-                let (incarnation, count) = (ino >> 44, ino & ((1 << 44) - 1));
-                let (low, high) = (count & Self::LOW | (incarnation & 3) << 30, count >> 30);
-                low | high << 32 | (incarnation >> 2) << 46
-            }
+            Self::Whole => ino.0,
+            Self::Narrow => ino.narrow(),
         }
     }
 
@@ -68,11 +62,7 @@ impl Numbers {
     fn meant(self, shown: u64) -> Ino {
         match self {
             Self::Whole => Ino(shown),
-            Self::Narrow => {
-                let count = shown & Self::LOW | (shown >> 32 & ((1 << 14) - 1)) << 30;
-                let incarnation = shown >> 30 & 3 | (shown >> 46) << 2;
-                Ino(incarnation << 44 | count)
-            }
+            Self::Narrow => Ino::from_narrow(shown),
         }
     }
 }

@@ -23,6 +23,7 @@ use crate::env::sim::run::HOME;
 use crate::env::sim::{DiskErrors, world};
 use crate::server::store::HEADS;
 use crate::tools::admin::duties;
+use crate::types::level::SUBTREE_LEVEL;
 use crate::types::{ClientPolicy, ServerDuty, StorageClass};
 use crate::wire::trust;
 
@@ -253,9 +254,14 @@ impl Fault {
         for name in self.machines.iter().filter(|_| self.kind == Kind::ReadOnly) {
             let Some(setup) = cluster.host(name).state.lock().setup.clone() else { continue };
             let policy = ClientPolicy { read_only, ..setup.policy() };
-            let request = trust::Request::SetClient { name: name.clone(), policy };
-            let set = async || cluster.admin.ask_trust(request.clone()).await.map(drop);
-            eventually(Checker::Liveness, set).await;
+            let mut requests = vec![trust::Request::SetClient { name: name.clone(), policy }];
+            if !read_only && cluster.admin.level() >= SUBTREE_LEVEL {
+                requests.push(trust::Request::ResolveSubtree { name: name.clone() });
+            }
+            for request in requests {
+                let set = async || cluster.admin.ask_trust(request.clone()).await.map(drop);
+                eventually(Checker::Liveness, set).await;
+            }
         }
     }
 

@@ -13,13 +13,14 @@ use crate::types::{ClientPolicy, IdRange};
 pub(super) const HOME: &str = "home";
 /// A mount gets each of these options one time in this many. Those that turn deferred operations
 /// off are rare.
-const OPTIONS: [(&str, u64); 6] = [
+const OPTIONS: [(&str, u64); 7] = [
     ("dirsync", 8),
     ("sync", 24),
     ("sync_on_close", 8),
     ("noatime", 4),
     ("memory=128M", 4),
     ("snapdir=.old", 4),
+    ("map_acls", 2),
 ];
 /// These IDs are far above those that a program uses as tags.
 pub(super) const MAPPED: IdRange = IdRange { local: 1_000_000, cluster: 2_000_000, count: 1 };

@@ -74,6 +74,11 @@ impl Inherited {
     }
 }
 
+/// Returns true if the extended attribute with this name holds an ACL.
+pub(crate) fn is_acl(name: &[u8]) -> bool {
+    name == ACCESS_ACL || name == DEFAULT_ACL
+}
+
 /// Updates an encoded access ACL as a chmod does.
 pub(crate) fn apply_mode(value: &mut Vec<u8>, mode: u16) {
     if let Some(mut acl) = Acl::parse(value) {
@@ -132,6 +137,21 @@ impl Acl {
             bytes.extend(entry.id.to_le_bytes());
         }
         bytes
+    }
+
+    /// Returns the tag and the ID of each entry that names a user or a group.
+    pub(crate) fn named(&self) -> impl Iterator<Item = (u16, u32)> {
+        let named = self.entries.iter().filter(|entry| matches!(entry.tag, USER | GROUP));
+        named.map(|entry| (entry.tag, entry.id))
+    }
+
+    /// Replaces the IDs of the named entries, and sorts those by their new IDs.
+    pub(crate) fn with_ids(mut self, translate: impl Fn(u32) -> u32) -> Self {
+        for entry in self.entries.iter_mut().filter(|entry| matches!(entry.tag, USER | GROUP)) {
+            entry.id = translate(entry.id);
+        }
+        self.entries.sort_by_key(|entry| (entry.tag, entry.id));
+        self
     }
 
     /// Returns true if a mode alone cannot express this ACL.

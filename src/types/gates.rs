@@ -63,6 +63,10 @@ impl Gate {
 }
 
 impl Gates {
+    pub(crate) fn all_mut(&mut self) -> impl Iterator<Item = &mut Gate> {
+        self.above_then.iter_mut().chain(&mut self.above_since).chain(&mut self.itself_since)
+    }
+
     /// Returns true if the user may reach the inode and has these permission bits on it.
     ///
     /// Later changes lock out neither the inode's owner nor the owner of the gate, who could undo

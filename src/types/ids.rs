@@ -127,6 +127,22 @@ impl Ino {
     /// The root directory of the filesystem (and of its first volume). The kernel calls it 1 as
     /// well.
     pub const ROOT: Self = Self(1);
+    /// The bits of the counter that keep their place in a narrow number.
+    const LOW: u64 = (1 << 30) - 1;
+
+    /// Returns the same bits in the order in which a mount with `inode32` shows them.
+    pub(crate) fn narrow(self) -> u64 {
+        let (incarnation, count) = (self.0 >> 44, self.0 & ((1 << 44) - 1));
+        let (low, high) = (count & Self::LOW | (incarnation & 3) << 30, count >> 30);
+        low | high << 32 | (incarnation >> 2) << 46
+    }
+
+    /// The inverse of [`Self::narrow`].
+    pub(crate) fn from_narrow(shown: u64) -> Self {
+        let count = shown & Self::LOW | (shown >> 32 & ((1 << 14) - 1)) << 30;
+        let incarnation = shown >> 30 & 3 | (shown >> 46) << 2;
+        Self(incarnation << 44 | count)
+    }
 
     /// Returns this number with a mark that refers to content, or an inode, that exists only in
     /// snapshots.

@@ -27,8 +27,8 @@ const BYTES_PER_CALL: u64 = 64 << 10;
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Request {
-    /// Look up a stored name, or the directory itself if the name is empty. Answered by
-    /// [`Response::Entry`].
+    /// Look up a stored name, or the inode itself if the name is empty. Since 0.4.0, a directory
+    /// also has the name `.`. Answered by [`Response::Entry`].
     Lookup { dir: Ino, name: Vec<u8> },
     /// Answered by [`Response::Who`].
     Who(Scope),

@@ -66,6 +66,6 @@ pub(crate) struct Polled {
     pub(crate) dir: (ClusterId, Ino),
     /// The mount's own session.
     pub(crate) session: SessionId,
-    /// Its replaced inodes have the numbers that the kernel knows.
+    /// Its removed and replaced inodes have the numbers that the kernel knows.
     pub(crate) page: Page,
 }

@@ -164,6 +164,9 @@ pub enum Request {
     /// Like [`Self::RevokeClient`], but the client's mounts save their changes first. It is refused
     /// if they cannot. Level 5.
     RetireClient { name: String },
+    /// Restricts a client's mounts to the directory that has its subtree's path now, which
+    /// [`Self::SetClient`] does only for a new path. Answered by [`Response::Done`]. Level 6.
+    ResolveSubtree { name: String },
 }
 
 /// The lifetime of a token that is valid until it is revoked.

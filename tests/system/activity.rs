@@ -24,6 +24,7 @@ tests![
     touches_wake_a_watcher_and_change_nothing,
     moved_directories_stay_visible_beside_touches,
     the_commands_say_what_to_upgrade,
+    who_and_watch_find_the_files_of_a_mount_with_inode32,
 ];
 
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -96,6 +97,8 @@ fn who_names_the_holder_and_the_waiter_even_if_a_mount_is_stopped() {
         [&holding, &waiting, "for a read lock", "holds a write lock", r#""/v/<b>\u{1b}[2J\n""#];
     assert!(!shows(&cluster, &["who", link], &all).contains("/left"));
     shows(&cluster, &["who"], &[", ended)", "/left"]);
+    assert!(!shows(&cluster, &["who", &a.to_string_lossy()], &all).contains("/left"));
+    shows(&cluster, &["who", &cluster.mnt().to_string_lossy()], &[&holding, "/left"]);
     let listed = shows(&cluster, &["who", "--json"], &["read-lock", "/v/"]);
     let first = &serde_json::from_str::<Value>(&listed).expect("JSON")["rows"][0];
     assert_eq!((&first["kind"], &first["path"]), (&json!("wait"), &json!(format!("/v/{ODD}"))));
@@ -233,4 +236,24 @@ fn the_commands_say_what_to_upgrade() {
     for command in [&["who"][..], &["top", "--all"], &["watch", &cluster.mnt().to_string_lossy()]] {
         shows(&cluster, command, &["upgrade"]);
     }
+}
+
+fn who_and_watch_find_the_files_of_a_mount_with_inode32() {
+    let mut cluster = Cluster::supervised(2, 1, 1);
+    let narrow = cluster.mount_root_with("inode32");
+    shell(&cluster.mnt(), "mkdir -p d/e; touch d/e/locked gone; sync d/e .");
+    let notifier = Script::start(&cluster, &narrow, "exec $OKAPIFS watch . --inotify");
+    notifier.wait_for("watching");
+    let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).expect("created");
+    inotify::add_watch(&events, narrow.join("gone"), WatchFlags::ATTRIB).expect("added");
+    shell(&cluster.mnt(), "rm gone");
+    wait_for("an event", PATIENCE, || rustix::io::read(&events, &mut [0; 4096]).ok());
+
+    let hold = "exec flock e/locked sh -c '$OKAPIFS --cluster $CLUSTER who .; sleep 600'";
+    let holder = Script::start(&cluster, &narrow.join("d"), hold);
+    holder.wait_for("/d/e/locked");
+    let daemon = Mount::of(&cluster, &narrow).daemon();
+    send(daemon, libc::SIGSTOP);
+    shows(&cluster, &["who"], &["does not answer", &format!("flock ({})", holder.child.id())]);
+    send(daemon, libc::SIGCONT);
 }

@@ -2,8 +2,13 @@
 
 use anyhow::{Context, bail};
 
+use crate::host::text::print;
 use crate::host::text::words::{self, yes_or_no};
-use crate::types::{ClientPolicy, IdRange};
+use crate::tools::admin::{Admin, payload};
+use crate::types::level::SUBTREE_LEVEL;
+use crate::types::{ClientPolicy, IdRange, Ino};
+use crate::wire::activity;
+use crate::wire::admin::{Request, Response};
 
 /// A client's permissions. Omitted options stay unchanged.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -51,6 +56,10 @@ impl Arguments {
         }
     }
 
+    pub(crate) fn sets_subtree(&self) -> bool {
+        self.subtree.is_some()
+    }
+
     /// Returns the policy with the given options applied.
     pub(crate) fn change(&self, mut policy: ClientPolicy) -> anyhow::Result<ClientPolicy> {
         if self.ro || self.rw {
@@ -66,6 +75,29 @@ impl Arguments {
         policy.admin = self.admin.unwrap_or(policy.admin);
         Ok(policy)
     }
+}
+
+/// Warns if the policy's subtree is not a directory. It is valid to create that directory later.
+pub(crate) async fn warn_of_missing_subtree(
+    admin: &Admin,
+    policy: &ClientPolicy,
+) -> anyhow::Result<()> {
+    if policy.subtree.is_empty() || admin.level() < SUBTREE_LEVEL {
+        return Ok(());
+    }
+    let (path, mut dir) = (String::from_utf8_lossy(&policy.subtree), Ino::ROOT);
+    for name in path.split('/').chain(["."]) {
+        let lookup = Request::Activity(activity::Request::Lookup { dir, name: name.into() });
+        let answer = payload!(admin.ask(&lookup).await?, Response::Activity)?;
+        let Some(entry) = payload!(answer, activity::Response::Entry)? else {
+            print::note(format_args!(
+                "warning: the filesystem has no directory /{path}, so the client cannot use it: create it, or correct --subtree"
+            ));
+            break;
+        };
+        dir = entry.ino;
+    }
+    Ok(())
 }
 
 /// Describes a policy in a few words.

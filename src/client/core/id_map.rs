@@ -2,8 +2,8 @@
 //!
 //! The cluster stores owners as plain numbers. If a client's numbers identify different users than
 //! the cluster's, the client's policy defines the mapping. Every change and every reply passes
-//! through this module, so it is the only place that translates. IDs inside the values of POSIX
-//! ACLs are not translated.
+//! through this module, so it is the only place that translates owners. [`acl_ids`](super::acl_ids)
+//! translates the entries of ACLs.
 //!
 //! Unsaved changes keep their local IDs until they are sent. The mapping is not reversible, so the
 //! caches get the IDs that the monitors' replies would show ([`IdMap::shown`]).
@@ -11,7 +11,7 @@
 //! The mapping is a convenience for machines that trust each other, not a security boundary: a
 //! malicious client can translate IDs however it likes.
 
-use crate::types::{Attr, ClientPolicy, Errno, Gates};
+use crate::types::{Attr, ClientPolicy, Errno};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::{
     AttrChanges, Create, Op, Rename, RenameMode, Reply, TmpFile, Whiteout,
@@ -154,9 +154,8 @@ impl IdMap {
                     attrs.for_each(|attr| self.incoming(attr));
                 }
                 Answer::Gates(gates) => {
-                    let Gates { above_then, above_since, itself_since, owner } = gates;
-                    *owner = self.policy.to_local(*owner);
-                    for gate in above_then.iter_mut().chain(above_since).chain(itself_since) {
+                    gates.owner = self.policy.to_local(gates.owner);
+                    for gate in gates.all_mut() {
                         gate.uid = self.policy.to_local(gate.uid);
                         gate.gid = self.policy.to_local(gate.gid);
                     }

@@ -12,11 +12,12 @@
 //! * [`contact`], [`replay_plan`], [`losses`]: recovery from a lost session.
 //! * [`extent_map`], [`layers`]: the location of a file's bytes.
 //! * [`slots`], [`ids`], [`credits`]: a session's request slots, leased IDs and space credits.
-//! * [`id_map`]: translation between local and cluster user IDs.
+//! * [`id_map`], [`acl_ids`]: translation between local and cluster user IDs.
 //! * [`latency`], [`pace`]: detection of slow servers.
 //! * [`locks`]: the locks of this mount's programs.
 //! * [`repack`]: how the janitor makes scattered extents contiguous.
 
+pub(crate) mod acl_ids;
 pub(crate) mod contact;
 pub(crate) mod credits;
 pub(crate) mod dirty_attrs;

@@ -27,7 +27,7 @@ mod writing;
 mod xattrs;
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 
 use bincode::{Decode, Encode};
 use parking_lot::Mutex;
@@ -83,6 +83,7 @@ pub struct Fs {
     status: cluster::LastAnswer,
     outlook: cluster::LastAnswer,
     started: OnceLock<Started>,
+    unmapped_acl_warning: Once,
 }
 
 /// The last attributes and space usage that the monitors reported for the mount's root.
@@ -165,6 +166,7 @@ impl Fs {
             status: cluster::LastAnswer::default(),
             outlook: cluster::LastAnswer::default(),
             started: OnceLock::new(),
+            unmapped_acl_warning: Once::new(),
         }
     }
 

@@ -133,7 +133,13 @@ impl Fs {
         {
             self.save_dirty_attrs(&file).await?;
         }
-        let gates = |answer: Result<Answer, Errno>| unpack!(Answer::Gates, answer);
+        let gates = |answer: Result<Answer, Errno>| {
+            let mut gates = unpack!(Answer::Gates, answer)?;
+            if let Some(ids) = self.acl_ids() {
+                gates.all_mut().for_each(|gate| ids.incoming(&mut gate.acl));
+            }
+            Ok(gates)
+        };
         self.session.query_all(queries).await.into_iter().map(gates).collect()
     }
 

@@ -7,11 +7,12 @@ use data_encoding::HEXLOWER;
 use md5::{Digest, Md5};
 
 use super::Fs;
+use crate::client::core::acl_ids::AclIds;
 use crate::client::file::File;
 use crate::client::journal::requests;
 use crate::client::session::{unpack, wrong_reply};
 use crate::env::task;
-use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL, apply_mode};
+use crate::types::acl::{ACCESS_ACL, Acl, apply_mode, is_acl};
 use crate::types::limits::REVOKED_ATTRIBUTE;
 use crate::types::{Attr, DataVersion, Errno, Extent, FileKind, Ino, Sealing};
 use crate::wire::mutations::{AttrChanges, Op, XattrMode};
@@ -56,6 +57,11 @@ impl Fs {
         let query = Query::GetXattr { ino, name: name.to_vec() };
         let mut value = unpack!(Answer::Bytes, self.session.query_cached(query).await)?;
         held.into_iter().for_each(|attr| apply_mode(&mut value, attr.mode));
+        if is_acl(name)
+            && let Some(ids) = self.acl_ids()
+        {
+            ids.incoming(&mut value);
+        }
         Ok(value)
     }
 
@@ -102,17 +108,37 @@ impl Fs {
         {
             return Ok(());
         }
-        let (name, value) = (name.to_vec(), value.to_vec());
+        let (name, mut value) = (name.to_vec(), value.to_vec());
+        if is_acl(&name) {
+            match self.acl_ids() {
+                Some(ids) => ids.outgoing(&mut value)?,
+                None => self.warn_of_unmapped_acl(&value),
+            }
+        }
         let op = Op::SetXattr { ino, name, value, mode, takes_setgid };
         self.change_inode(ino, &[], &op).await.map(drop)
+    }
+
+    /// Returns the translation for ACLs, if the mount has the option `map_acls`.
+    pub(super) fn acl_ids(&self) -> Option<AclIds> {
+        self.started().view.maps_acls.then(|| AclIds::new(self.session.id_map().policy()))
+    }
+
+    fn warn_of_unmapped_acl(&self, value: &[u8]) {
+        if !self.session.id_map().policy().id_map.is_empty()
+            && Acl::parse(value).is_some_and(|acl| acl.named().next().is_some())
+        {
+            self.unmapped_acl_warning.call_once(|| log::warn!(
+                "an ACL was stored without this client's ID map, so its entries may name other users on other machines: mount with the option map_acls, and set the ACL again"
+            ));
+        }
     }
 
     /// Removes an extended attribute.
     pub async fn removexattr(&self, ino: Ino, name: &[u8]) -> Result<(), Errno> {
         self.may_change(name)?;
         // Linux treats the removal of an absent ACL as a success.
-        let is_acl = name == ACCESS_ACL || name == DEFAULT_ACL;
-        let if_absent = if is_acl { Ok(()) } else { Err(Errno::NoAttribute) };
+        let if_absent = if is_acl(name) { Ok(()) } else { Err(Errno::NoAttribute) };
         // `cp -a` removes the default ACL of every directory. A resent request may have a receipt.
         if !ino.is_past() && !requests::is_resent() && self.has_no_xattrs(ino).await {
             return if_absent;
@@ -129,7 +155,7 @@ impl Fs {
             return Err(Errno::NotPermitted);
         }
         let known = NAMESPACES.iter().any(|namespace| name.starts_with(namespace));
-        if !known && name != ACCESS_ACL && name != DEFAULT_ACL {
+        if !known && !is_acl(name) {
             return Err(Errno::NotSupported);
         }
         Ok(())

@@ -16,12 +16,15 @@ use crate::client::journal::mutations::InFlight;
 use crate::client::journal::{Dump, Journal, tables};
 use crate::client::net::link::Monitors;
 use crate::env::clock::Clock;
+use crate::env::random::{Random, SystemRandom};
 use crate::env::sometimes;
 use crate::types::level::TAKE_OVER_LEVEL;
 use crate::types::timing::IDLE_RENEWAL_INTERVAL;
 use crate::types::{Ino, SessionId, Slot, SlotSeq};
 use crate::wire::claims::Hold;
-use crate::wire::metadata::{ClientInfo, Refusal, Request, Response, SessionOpened, TakeOver};
+use crate::wire::metadata::{
+    ClientInfo, NONCE_MOUNT_BITS, Refusal, Request, Response, SessionOpened, TakeOver,
+};
 
 /// Each process has this many generations for its pins.
 const GENERATIONS: u64 = 1 << 40;
@@ -97,6 +100,11 @@ impl Session {
         LossesGuard { before: losses.summary(), losses, journal: &self.journal }
     }
 
+    /// Returns a nonce by which the monitors recognize a further session of this mount.
+    pub(super) fn next_nonce(&self) -> u128 {
+        *self.nonce.lock() & NONCE_MOUNT_BITS | SystemRandom.u128() & !NONCE_MOUNT_BITS
+    }
+
     /// Records a new session before it is used.
     pub(super) fn record(&self, opened: &SessionOpened, nonce: u128, lost: Option<SessionId>) {
         let (session, run_lock) = (opened.session, self.client.lock().run_lock.clone());
@@ -106,6 +114,7 @@ impl Session {
             let (pins_from, lost) = old.map_or((0, lost), |old| (old.pins_from, old.lost.or(lost)));
             rows.put((), &SessionRow { session, nonce, run_lock, pins_from, lost });
         });
+        *self.nonce.lock() = nonce;
         self.learn_settings(opened);
         self.journal.forget_slots_except(session);
     }
@@ -154,6 +163,7 @@ impl Session {
         let mut row: SessionRow = self.journal.get(()).expect("a mount records its session");
         (row.nonce, row.pins_from) = (row.nonce + 1, row.pins_from + GENERATIONS);
         self.journal.put((), &row);
+        *self.nonce.lock() = row.nonce;
         self.client.lock().run_lock.clone_from(&row.run_lock);
         *self.losses.lock() = self.journal.get(()).unwrap_or_default();
         if row.lost.is_none() {

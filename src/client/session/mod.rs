@@ -61,6 +61,8 @@ pub(crate) struct Session {
     clock: Arc<dyn Clock>,
     /// This process, as it describes itself to the monitors.
     client: Mutex<ClientInfo>,
+    /// The latest session's nonce, which a mount without a journal needs too.
+    nonce: Mutex<u128>,
     hold: Option<Hold>,
     pub(crate) journal: Journal,
     pub(crate) requests: Arc<Requests>,
@@ -127,6 +129,7 @@ impl Session {
         let session = Arc::new(Self {
             clock,
             client: Mutex::new(client),
+            nonce: Mutex::default(),
             hold,
             requests: Requests::new(&journal),
             cluster: opened.cluster,
@@ -364,7 +367,7 @@ impl Session {
         }
         log::error!("the monitors have closed this mount's session {closed}; opening a new one");
         let sent = self.clock.monotonic();
-        let (client, nonce) = (self.client.lock().clone(), SystemRandom.u128());
+        let (client, nonce) = (self.client.lock().clone(), self.next_nonce());
         let opened = match call_open(&*self.monitors, client, self.hold.clone(), nonce).await {
             Ok(opened) => opened,
             Err(refusal) => {

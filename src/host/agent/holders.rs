@@ -8,11 +8,12 @@ use crate::wire::activity::ProcessState;
 
 /// Describes a process if it has the inode open. Otherwise its ID may have been reused, or may be
 /// from another PID namespace. Nothing that this reads waits for a mount.
-pub(super) fn describe(pid: u32, Ino(ino): Ino) -> Option<ProcessState> {
-    let (dir, ino) = (proc::dir(pid), ino.to_string());
+pub(super) fn describe(pid: u32, ino: Ino) -> Option<ProcessState> {
+    let (dir, numbers) = (proc::dir(pid), [ino.0, ino.narrow()]);
     let files = fs::read_dir(dir.join("fdinfo")).ok()?.flatten();
-    let mut details = files.flat_map(|file| fs::read_to_string(file.path()));
-    details.find(|text| proc::field(text, "ino").map(str::trim) == Some(&ino))?;
+    let details = files.flat_map(|file| fs::read_to_string(file.path()));
+    let mut open = details.filter_map(|text| proc::field(&text, "ino")?.trim().parse::<u64>().ok());
+    open.find(|number| numbers.contains(number))?;
     let uid = proc::field(&proc::status(pid)?, "Uid")?.split_whitespace().last()?.parse().ok()?;
     Some(ProcessState::Running { name: Stat::read(&dir)?.name, uid })
 }

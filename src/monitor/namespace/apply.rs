@@ -88,7 +88,12 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
             return monitors::remove(txn, at, name, *once_replaced);
         }
         Action::MonitorLeft { id } => return monitors::left(txn, at, *id),
-        Action::RaiseFeatureLevel(level) => return level::raise(txn, at.op, *level),
+        Action::RaiseFeatureLevel(to) => {
+            let before = level::level(txn)?;
+            let outcome = level::raise(txn, at.op, *to)?;
+            super::subtrees::after_level_rise(txn, before)?;
+            return Ok(outcome);
+        }
         Action::Mutate { session, mutation, removes, moves } => {
             return mutate(txn, at, *session, mutation, (removes.as_slice(), moves));
         }

@@ -9,7 +9,7 @@ use super::trust::action::{TrustAction, TrustOutcome};
 use crate::monitor::store::Batch;
 use crate::types::level::{
     CHAINS_LEVEL, CLAIMS_LEVEL, CONTAINERS_LEVEL, DESCRIPTION_LEVEL, DRIVE_LEVEL, FAST_LEVEL,
-    MACHINES_LEVEL, ONCE_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL, TAKE_OVER_LEVEL,
+    MACHINES_LEVEL, ONCE_LEVEL, RETENTION_LEVEL, SUBTREE_LEVEL, SURVEY_LEVEL, TAKE_OVER_LEVEL,
 };
 use crate::types::{
     ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, OpSeq, Sealing, ServerChanges, ServerId,
@@ -486,6 +486,7 @@ impl Action {
     fn own_level(&self) -> u32 {
         match self {
             Self::Mutate { mutation, .. } => mutation.op.since(),
+            Self::Trust(TrustAction::ResolveSubtree { .. }) => SUBTREE_LEVEL,
             Self::Trust(TrustAction::By { .. } | TrustAction::Note { .. }) => MACHINES_LEVEL,
             Self::Container { .. }
             | Self::Trust(TrustAction::AddTokenWith { .. } | TrustAction::SetVolumes { .. }) => {

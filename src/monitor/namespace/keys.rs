@@ -10,6 +10,7 @@
 //! BH/ volume:8                HoldRecord the mount that has a claim to itself
 //! BK/ volume:8                Claim      a container volume's claim in Kubernetes
 //! C/ session:8                Session
+//! CS/ session:8               SessionSubtree  the directory to which a session is restricted
 //! D/ parent:8 hash:8 name     Entry      the hash is the readdir position, see `name_hash`
 //! E/ca                        Authority  the cluster's certificate authority, its key encrypted
 //! E/client/ name              Client     a client's permissions
@@ -78,8 +79,8 @@ use super::records::{
     Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord, Evicted, Goodbye, Grant,
     Guard, History, HoldRecord, Holding, Inode, InodeReservation, LinkName, LockDelegation, Locks,
     MachineRecord, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection,
-    Range, Receipt, Record, Recovery, Reference, Reservation, Server, Session, Shard, SlotReply,
-    Snapshot, Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
+    Range, Receipt, Record, Recovery, Reference, Reservation, Server, Session, SessionSubtree,
+    Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -266,6 +267,7 @@ keyed! {
     HoldRecord "BH/" -> VolumeId = |f| f.u64().map(VolumeId);
     Claim "BK/" -> VolumeId = |f| f.u64().map(VolumeId);
     Session "C/" -> SessionId = |f| f.u64().map(SessionId);
+    SessionSubtree "CS/" -> SessionId = |f| f.u64().map(SessionId);
     Entry "D/" -> (Ino, u64, Vec<u8>) = |f| Some((Ino(f.u64()?), f.u64()?, f.rest()));
     Authority "E/ca" -> () = |_| Some(());
     Client "E/client/" -> String = |f| f.text();
@@ -337,6 +339,7 @@ pub const SMALL: &[&str] = &[
     Volume::TAG,
     ContainerVolume::TAG,
     Session::TAG,
+    SessionSubtree::TAG,
     Evicted::TAG,
     Locks::TAG,
     LockDelegation::TAG,
@@ -399,6 +402,10 @@ pub(super) fn volume(volume: VolumeId) -> Key<Volume> {
 }
 
 pub(super) fn session(session: SessionId) -> Key<Session> {
+    key(&[&be(session.0)])
+}
+
+pub(super) fn session_subtree(session: SessionId) -> Key<SessionSubtree> {
     key(&[&be(session.0)])
 }
 

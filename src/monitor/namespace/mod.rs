@@ -119,6 +119,7 @@ mod shelving;
 pub mod snapshot_view;
 mod snapshots;
 mod stripes;
+pub(crate) mod subtrees;
 mod sweep;
 #[cfg(test)]
 mod tests;

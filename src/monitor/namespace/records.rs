@@ -364,6 +364,18 @@ records! {
         closing: Option<Closing>,
     }
 
+    /// `CS`: the directory to which an open or evicted session is restricted. Level 6.
+    SessionSubtree {
+        /// Its owner, as in [`Session`].
+        owner: String,
+        /// The bits of the session's nonce that identify its mount.
+        mount: u128,
+        /// The path in the client's policy.
+        path: Vec<u8>,
+        /// The directory that had this path.
+        root: Ino,
+    }
+
     /// `J`: an evicted session. Its slots are kept for a while, in case its process is still alive.
     Evicted {
         /// Its owner, as in [`Session`].

@@ -24,6 +24,7 @@ use super::orphans;
 use super::quota;
 use super::records::{Counter, Evicted, Range, Session};
 use super::stripes;
+use super::subtrees;
 use super::txn::{Txn, get, scan, take};
 use crate::crypto::Role;
 use crate::monitor::store::StoreError;
@@ -69,6 +70,7 @@ pub(super) fn open(
     let (owner, client) = (owner.to_owned(), client.clone());
     let session = Session { owner, client, nonce, opened: at.time, closing: None };
     txn.put(&keys::session(id), &session);
+    subtrees::store(txn, id, &session)?;
     Ok(Outcome::Session(id))
 }
 
@@ -107,6 +109,7 @@ pub(super) fn close(
         txn.put(&keys::evicted(id), &Evicted { owner, client, at: at.time });
     } else {
         drop_replies(txn, id)?;
+        subtrees::forget(txn, id)?;
     }
     txn.delete(&keys::session(id));
     Ok(Outcome::Done)
@@ -149,6 +152,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, id: SessionId) -> Result<Outcome, StoreE
     }
     drop_replies(txn, id)?;
     drop_inode_numbers(txn, id)?;
+    subtrees::forget(txn, id)?;
     txn.delete(&keys::evicted(id));
     Ok(Outcome::Done)
 }

@@ -70,7 +70,7 @@ impl Resolver<'_> {
                 && let Some(ino) =
                     pinned_inode(if is_cwd { Path::new("/proc/self/cwd") } else { &at })
             {
-                step = Some(self.entry(ino, Vec::new()).await?);
+                step = Some(self.by_kernel_number(ino).await?);
             }
             let target = match &mut step {
                 _ if cwd.is_some() => None,
@@ -95,6 +95,18 @@ impl Resolver<'_> {
         let outside =
             || format!("{} is not on an OkapiFS mount: name a file on one, or none", quoted(given));
         steps.pop().flatten().with_context(outside)
+    }
+
+    /// The mount table does not show the option `inode32`, so this tries both numberings.
+    async fn by_kernel_number(&self, ino: Ino) -> anyhow::Result<Found> {
+        match self.entry(ino, Vec::new()).await? {
+            Found::Missing { .. } => self.entry(Ino::from_narrow(ino.0), Vec::new()).await,
+            found => Ok(found),
+        }
+    }
+
+    pub(super) async fn is_directory(&self, ino: Ino) -> anyhow::Result<bool> {
+        Ok(matches!(self.entry(ino, b".".to_vec()).await?, Found::File { .. }))
     }
 
     /// Returns the inode that a mount or a bind mount shows.

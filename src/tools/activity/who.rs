@@ -15,7 +15,7 @@ use crate::host::text::print;
 use crate::tools::admin::{Admin, payload};
 use crate::types::{Ino, LockMode, LockRange, SessionId};
 use crate::wire::activity::{
-    Call, Mount, Process, ProcessState, Request, Response, Scope, Use, UseKind, WhoPage,
+    Call, Location, Mount, Process, ProcessState, Request, Response, Scope, Use, UseKind, WhoPage,
 };
 use crate::wire::admin::counted;
 
@@ -23,7 +23,7 @@ use crate::wire::admin::counted;
 pub(crate) struct Who(WhoPage);
 
 impl Who {
-    /// Asks about one file, or about all.
+    /// Asks about one file, one tree, or all files.
     pub(crate) async fn of(admin: &Admin, file: Option<&Path>) -> anyhow::Result<Self> {
         let mounts = &LocalMounts::new(admin.cluster());
         let mut who = match file {
@@ -37,6 +37,9 @@ impl Who {
     async fn of_file(resolver: Resolver<'_>, file: &Path) -> anyhow::Result<Self> {
         let (admin, shown) = (resolver.admin, quoted(file));
         match resolver.resolve(file).await? {
+            Found::File { entry, dir } if resolver.is_directory(entry.ino).await? => {
+                Ok(Self::ask(admin, Scope::All).await?.below(entry.ino, dir))
+            }
             Found::File { entry, dir } => {
                 Self::ask(admin, Scope::File { ino: entry.ino, dir }).await
             }
@@ -57,17 +60,33 @@ impl Who {
                 print::note(format_args!(
                     "no local mount translates the encrypted name {shown}, so this covers its whole volume"
                 ));
-                let Self(mut all) = Self::ask(admin, Scope::All).await?;
-                let is_inside =
-                    |it: &Use| all.locations.get(&it.ino).is_some_and(|it| it.volume == volume);
-                all.stored.retain(|(_, row)| is_inside(row));
-                all.mounts
-                    .values_mut()
-                    .flat_map(|it| &mut it.usage)
-                    .for_each(|it| it.uses.retain(is_inside));
-                Ok(Self(all))
+                Ok(Self::ask(admin, Scope::All).await?.only(|_, it| it.volume == volume))
             }
         }
+    }
+
+    /// Keeps the rows about a directory's tree, and about the parent in which its lookup waits.
+    fn below(self, top: Ino, parent: Ino) -> Self {
+        if top == Ino::ROOT {
+            return self;
+        }
+        let lacks_path = |ino: Ino| self.0.locations.get(&ino).is_none_or(|it| it.path.is_none());
+        if self.rows().iter().any(|(_, row)| lacks_path(row.ino)) {
+            print::note("files without a known path are omitted; `okapifs who` shows all");
+        }
+        self.only(|ino, it| {
+            ino == top || ino == parent || it.path.iter().flatten().any(|name| name.dir == top)
+        })
+    }
+
+    fn only(mut self, is_meant: impl Fn(Ino, &Location) -> bool) -> Self {
+        let WhoPage { stored, mounts, locations, .. } = &mut self.0;
+        locations.retain(|ino, location| is_meant(*ino, location));
+        stored.retain(|(_, row)| locations.contains_key(&row.ino));
+        for usage in mounts.values_mut().flat_map(|mount| &mut mount.usage) {
+            usage.uses.retain(|row| locations.contains_key(&row.ino));
+        }
+        self
     }
 
     pub(crate) async fn ask(admin: &Admin, scope: Scope) -> anyhow::Result<Self> {

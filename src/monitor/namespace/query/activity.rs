@@ -56,11 +56,12 @@ fn held_from(read: &dyn Read, first: Ino) -> Result<BTreeSet<Ino>, StoreError> {
     locked.take(PAGE_ROWS + 1).chain(granted.take(PAGE_ROWS + 1)).chain(delegated).collect()
 }
 
-/// Looks up a stored name, or the directory itself if the name is empty.
+/// Looks up a stored name, or the inode itself if the name is empty. A directory also has `.`.
 pub(crate) fn entry(read: &dyn Read, dir: Ino, name: &[u8]) -> Result<Option<Entry>, StoreError> {
     let ino = match inodes::entry(read, dir, name)? {
         Some(entry) => entry.ino,
         None if name.is_empty() => dir,
+        None if name == b"." && super::kind_of(read, dir)? == Some(FileKind::Directory) => dir,
         None => return Ok(None),
     };
     let Some(inode) = get(read, &keys::inode(ino))? else { return Ok(None) };

@@ -7,8 +7,8 @@ use crate::monitor::namespace::records::{
     Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord, Evicted, Goodbye, Grant,
     Guard, History, HoldRecord, Holding, Inode, InodeReservation, LinkName, LockDelegation, Locks,
     MachineRecord, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection,
-    Range, Receipt, Recovery, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot,
-    Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
+    Range, Receipt, Recovery, Reference, Reservation, Server, Session, SessionSubtree, Shard,
+    SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
 };
 use crate::wire::formats::{check, formats};
 
@@ -60,6 +60,7 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Reservation,
         Server,
         Session,
+        SessionSubtree,
         Shard,
         SlotReply,
         Snapshot,

@@ -65,6 +65,8 @@ pub enum TrustAction {
     By { machine: String, action: Box<Self> },
     /// Records a fact about a machine. Level 5.
     Note { machine: String, fact: Fact },
+    /// Restricts a client's mounts to the directory that has its subtree's path now. Level 6.
+    ResolveSubtree { name: String },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]

@@ -27,7 +27,9 @@ use super::inodes::At;
 use super::keys;
 use super::machines;
 use super::monitors;
+use super::query::client_policy;
 use super::records::{Authority, Client, Member, Server, Token, TokenTerms, VolumeHome};
+use super::subtrees;
 use super::txn::{Txn, exists, get, scan};
 use crate::crypto::Role;
 use crate::monitor::store::StoreError;
@@ -88,13 +90,23 @@ pub(super) fn apply(
             enroll_server(txn, at, name, *key)?
         }
         TrustAction::Renew(member) => renew(txn, at, member)?,
-        TrustAction::SetClient { name, .. } | TrustAction::SetVolumes { name, .. }
+        TrustAction::SetClient { name, .. }
+        | TrustAction::SetVolumes { name, .. }
+        | TrustAction::ResolveSubtree { name }
             if get(txn, &keys::member(Role::Client, name))?.is_none_or(|member| member.revoked) =>
         {
             TrustOutcome::Unknown
         }
         TrustAction::SetClient { name, policy } => {
+            let has_new_path = client_policy(txn, name)?.subtree != policy.subtree;
             txn.put(&keys::client(name), &Client { policy: policy.clone(), birth: at.op });
+            if has_new_path {
+                subtrees::resolve_again(txn, |client| client == name)?;
+            }
+            TrustOutcome::Done
+        }
+        TrustAction::ResolveSubtree { name } => {
+            subtrees::resolve_again(txn, |client| client == name)?;
             TrustOutcome::Done
         }
         TrustAction::SetVolumes { name, directory } => {

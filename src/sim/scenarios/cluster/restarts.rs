@@ -9,7 +9,9 @@ use super::files::Files;
 use super::replays::chmod;
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::faults::{Fault, Kind};
+use crate::sim::mount_setup::{HOME, MountSetup};
 use crate::sim::run::scenario;
+use crate::sim::setup;
 use crate::types::{ClientPolicy, Errno, Gates, Ino, Sealing, VolumeChanges};
 use crate::wire::admin::{Request, Response};
 use crate::wire::trust;
@@ -119,5 +121,29 @@ fn a_replay_ends_if_the_inherited_names_are_refused() {
         set_read_only(cluster, false).await;
         files.0.call(|fs| async move { fs.session.renew().await }).await;
         files.fill("later", 1).await;
+    });
+}
+
+#[test]
+fn a_renamed_subtree_survives_a_crash_an_election_and_an_eviction() {
+    scenario(Shape::SMALL, async |cluster| {
+        let restricted = MountSetup { has_subtree: true, ..MountSetup::default() };
+        let home = setup::apply(cluster, &[MountSetup::default(), restricted]).await.unwrap();
+        let (other, guest) = (Files::on(cluster, 1), Files::on(cluster, 2));
+        other.rename(HOME, "renamed").await.unwrap();
+        other.mkdir(HOME).await.unwrap();
+        let sees_new = async |name: &str| {
+            other.mkdir(&format!("renamed/{name}")).await.unwrap();
+            assert!(names(&guest, home).await.contains(&name.as_bytes().to_vec()));
+        };
+        sees_new("rename").await;
+        guest.0.daemon().kill();
+        sees_new("crash").await;
+        cluster.leader().restart().await;
+        sees_new("election").await;
+        let session = guest.0.session();
+        Fault::new(Kind::Cut, &["mount-2"]).during(cluster, sleep(Duration::from_secs(30))).await;
+        assert!(!cluster.has_session(session));
+        sees_new("eviction").await;
     });
 }

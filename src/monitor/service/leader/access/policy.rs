@@ -39,12 +39,13 @@ impl Leadership {
         query::client_policy(&*self.store, client).map_err(Refusal::from)
     }
 
-    /// Returns the restriction that a policy puts on a client's sessions, if any.
+    /// Returns the restriction that a policy puts on a session, or else on a new mount.
     pub(crate) fn restriction(
         &self,
+        session: Option<SessionId>,
         policy: &ClientPolicy,
     ) -> Result<Option<Arc<Restriction>>, Refusal> {
-        Ok(Restriction::of(policy, &*self.store)?.map(Arc::new))
+        Ok(Restriction::of(session, policy, &*self.store)?.map(Arc::new))
     }
 
     /// Returns the error for an operation that the session may not perform, or `None` if it may.
@@ -98,6 +99,19 @@ impl Leadership {
         }
     }
 
+    /// Returns true if neither a new nor a running mount of the client may make this query.
+    pub(crate) fn is_hidden_from(&self, client: &str, query: &Query) -> Result<bool, Refusal> {
+        let policy = self.policy_of(client)?;
+        let running = self.sessions_of_client(client)?.into_iter().map(|(id, _)| Some(id));
+        for session in running.chain([None]) {
+            match self.restriction(session, &policy)? {
+                Some(restriction) if restriction.hides(query, &*self.store)?.is_some() => {}
+                _ => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+
     /// Lets a client's mounts save their buffered changes before it loses the right to write. They
     /// get no new grants while the result lives.
     pub(crate) async fn stop_writers(&self, client: &str) -> Result<StoppedWriters<'_>, Refusal> {
@@ -139,11 +153,11 @@ impl Leadership {
     /// Applies a client's changed policy to its sessions. They must attach again, which is how
     /// their mounts learn of the new policy.
     pub(crate) fn restrict_sessions_of(&self, client: &str) -> Result<(), Refusal> {
-        let restriction = self.restriction(&self.policy_of(client)?)?;
-        let sessions = self.sessions_of_client(client)?;
-        let mut state = self.state.lock();
-        for (session, _) in sessions {
-            state.restrict(session, restriction.clone());
+        let policy = self.policy_of(client)?;
+        for (session, _) in self.sessions_of_client(client)? {
+            let restriction = self.restriction(Some(session), &policy)?;
+            let mut state = self.state.lock();
+            state.restrict(session, restriction);
             state.callers.remove(&session);
         }
         Ok(())

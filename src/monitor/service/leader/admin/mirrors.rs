@@ -34,11 +34,7 @@ impl Leadership {
                 return Ok(Response::Mirrors(records.into_iter().map(|it| it.mirror).collect()));
             }
             Request::Snapshot { directory, name } => {
-                if let Some(restriction) = self.restriction(&policy)?
-                    && restriction
-                        .hides(&Query::Snapshots { ino: directory }, &*self.store)?
-                        .is_some()
-                {
+                if self.is_hidden_from(&by.name, &Query::Snapshots { ino: directory })? {
                     return Err(Refusal::Forbidden);
                 }
                 let volumes = query::volumes_under(&*self.store, directory)?;

@@ -146,7 +146,7 @@ impl Leadership {
     fn attached(&self, caller: &Origin, session: SessionId) -> Result<Response, Refusal> {
         let monitors = self.monitors()?;
         let policy = self.policy_of(&caller.identity().name)?;
-        let restriction = self.restriction(&policy)?;
+        let restriction = self.restriction(Some(session), &policy)?;
         let tickets = self.tickets_of(caller.identity(), session)?;
         let opened = {
             let mut state = self.state.lock();

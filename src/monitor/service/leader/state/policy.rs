@@ -11,27 +11,19 @@
 //! A client finds its subtree by looking up names from the root. In each directory on that path it
 //! may look up only the next name on the path.
 
+use crate::monitor::namespace::subtrees::Subtree;
 use crate::monitor::namespace::{grants, query};
 use crate::monitor::store::{Read, StoreError};
-use crate::types::{ClientPolicy, Errno, Ino, LockMode, SessionId, VolumeId};
+use crate::types::{ClientPolicy, Errno, Ino, LockMode, SessionId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
-use crate::wire::queries::{Answer, Query, SnapshotId};
+use crate::wire::queries::{Query, SnapshotId};
 
 /// The limits that a client's policy puts on its sessions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Restriction {
     read_only: bool,
     subtree: Option<Subtree>,
-}
-
-/// A directory, and the path that leads to it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-struct Subtree {
-    /// The ancestor directories from the root down, each with the next name on the path.
-    way: Vec<(Ino, Vec<u8>)>,
-    /// `None` if the directory does not exist.
-    root: Option<Ino>,
 }
 
 /// Mounts that get no new grants while they save their changes.
@@ -43,10 +35,15 @@ pub(crate) enum Writers {
 
 impl Restriction {
     /// Resolves a policy against the current state. Returns `None` if it allows everything.
-    pub(crate) fn of(policy: &ClientPolicy, state: &dyn Read) -> Result<Option<Self>, StoreError> {
-        let subtree = match policy.subtree.as_slice() {
-            [] => None,
-            path => Some(Subtree::find(path, state)?),
+    pub(crate) fn of(
+        session: Option<SessionId>,
+        policy: &ClientPolicy,
+        state: &dyn Read,
+    ) -> Result<Option<Self>, StoreError> {
+        let subtree = match (policy.subtree.as_slice(), session) {
+            ([], _) => None,
+            (path, None) => Some(Subtree::at(state, path)?),
+            (path, Some(session)) => Some(Subtree::of(state, session, path)?),
         };
         let is_any = policy.read_only || subtree.is_some();
         Ok(is_any.then_some(Self { read_only: policy.read_only, subtree }))
@@ -154,30 +151,6 @@ impl Restriction {
             }
         }
         Ok(None)
-    }
-}
-
-impl Subtree {
-    /// Returns true if the subtree lies in the volume, or the volume in the subtree. A volume that
-    /// has lost its name lies in no subtree.
-    fn meets(&self, volume: VolumeId, state: &dyn Read) -> Result<bool, StoreError> {
-        let (Some(root), dir) = (self.root, volume.directory()) else { return Ok(false) };
-        Ok(query::volume_of(state, root)? == Some(volume)
-            || query::path(state, dir)?.is_some() && query::lies_in(state, dir, self.root)?)
-    }
-
-    fn find(path: &[u8], state: &dyn Read) -> Result<Self, StoreError> {
-        let mut subtree = Self { way: Vec::new(), root: Some(Ino::ROOT) };
-        for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
-            let Some(dir) = subtree.root else { break };
-            subtree.way.push((dir, name.to_vec()));
-            let query = Query::Lookup { parent: dir, name: name.to_vec() };
-            subtree.root = match query::answer(state, &query)? {
-                Ok(Answer::Attr(attr)) => Some(attr.ino),
-                _ => None,
-            };
-        }
-        Ok(subtree)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::wire::mutations::Op;
 impl Leadership {
     /// Returns a portion of compaction work, if there is any. Only an unrestricted client may ask.
     pub(crate) async fn find_compaction(&self, caller: &Origin) -> Result<Response, Refusal> {
-        if self.restriction(&self.policy_of(&caller.identity().name)?)?.is_some() {
+        if self.restriction(None, &self.policy_of(&caller.identity().name)?)?.is_some() {
             return Err(Refusal::Forbidden);
         }
         if self.member.short_of_room.load(Ordering::Relaxed) {
