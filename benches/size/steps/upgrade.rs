@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{anyhow, ensure};
 use rustix::process::Signal;
 
 use super::build;
@@ -39,11 +39,7 @@ pub(super) fn run(bench: &mut Bench<'_>, released: &Path, program: &Path) -> any
     // `upgrade` itself restarts the agent only under systemd.
     cluster.stop("agent", Signal::TERM)?;
     cluster.start("agent")?;
-    let janitor = pause_janitor(cluster)?;
-    let measured =
-        bench.measure("upgrade", Growth::Linear, |cluster, figures| upgrade(cluster, figures));
-    signal(janitor, Signal::CONT)?;
-    measured?;
+    bench.measure("upgrade", Growth::Linear, |cluster, figures| upgrade(cluster, figures))?;
     bench.cluster.run(COMPARE)?;
 
     cut_power(&mut bench.cluster)?;
@@ -68,20 +64,6 @@ fn install(program: &Path, cluster: &Cluster) -> anyhow::Result<()> {
     Ok(fs::rename(new, &cluster.program)?)
 }
 
-/// Pauses the janitor, whose searches would count as the upgrade's, and returns its process ID. It
-/// is restarted first, so that the upgrade has no reason to replace it.
-fn pause_janitor(cluster: &Cluster) -> anyhow::Result<u32> {
-    let old = cluster.pids("janitor")?.pop().context("the janitor is not running")?;
-    signal(old, Signal::TERM)?;
-    let mut new = old;
-    waits::closely("the agent has restarted the janitor", || {
-        new = cluster.pids("janitor")?.pop().unwrap_or(old);
-        Ok(new != old)
-    })?;
-    signal(new, Signal::STOP)?;
-    Ok(new)
-}
-
 fn upgrade(cluster: &Cluster, figures: &mut Figures) -> anyhow::Result<()> {
     let is_over = AtomicBool::new(false);
     let (upgraded, used) = thread::scope(|scope| {
@@ -94,7 +76,7 @@ fn upgrade(cluster: &Cluster, figures: &mut Figures) -> anyhow::Result<()> {
     });
     let longest = used.map_err(|_| anyhow!("the thread that uses the mount has panicked"))??;
     figures.add("s of the longest write", longest.as_secs_f64());
-    upgraded.and_then(|_| cluster.wait_until_idle())
+    upgraded.map(drop)
 }
 
 /// Ends all processes at one moment. The servers' disks lose whatever they had not synced.
