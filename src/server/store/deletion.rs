@@ -12,6 +12,8 @@ use crate::wire::shards::ShardId;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Stray {
     File,
+    /// A file that went into quarantine before the shard was stored again.
+    Quarantine,
     Pack(Record),
 }
 
@@ -59,6 +61,7 @@ impl Store {
         let mut strays = self.strays.lock().remove(&id).unwrap_or_default();
         strays.retain(|stray| match stray {
             Stray::File => self.files.remove(&[id]).is_empty(),
+            Stray::Quarantine => !self.files.remove_quarantined(id),
             Stray::Pack(record) => self.packs.mark_dead(vec![*record]).is_empty(),
         });
         strays.iter().for_each(|stray| self.add_stray(id, *stray));

@@ -194,6 +194,23 @@ fn a_failing_disk_has_its_shards_marked_until_the_disk_itself_reads_them() {
 }
 
 #[test]
+fn deleting_a_rebuilt_shard_removes_its_copy_in_quarantine() {
+    for restarts in [false, true] {
+        let (disk, store) = empty_store();
+        put_all(&store, [1], LARGE);
+        disk.break_sector(&files::path_of(id(1)), 0);
+        let store = open(&disk);
+        disk.mend();
+        put_all(&store, [1], LARGE);
+        let store = if restarts { open(&disk) } else { store };
+        retry_all(&store);
+        assert!(disk.files().contains(&files::quarantined_path_of(id(1))));
+        assert_eq!(store.delete(&[id(1)]), [id(1)]);
+        assert_eq!(open(&disk).count(), 0);
+    }
+}
+
+#[test]
 fn retries_find_all_shards_that_the_scan_could_not_read() {
     let spoilers: [fn(&SimDisk); 6] = [
         |disk| disk.break_dir(PACKS, libc::EIO),

@@ -170,6 +170,15 @@ impl Files {
         unlinked
     }
 
+    /// Returns true if the shard's file in quarantine is durably gone, or was never there.
+    pub(super) fn remove_quarantined(&self, id: ShardId) -> bool {
+        let path = quarantined_path_of(id);
+        remove_if_present(&*self.disk, &path)
+            .and_then(|()| self.disk.sync_dir(QUARANTINE))
+            .inspect_err(|error| log::error!("{path} cannot be removed: {error}"))
+            .is_ok()
+    }
+
     fn sync_directory(&self, number: usize) -> io::Result<()> {
         self.syncs[number].run(|| self.disk.sync_dir(&directory(number)))
     }

@@ -699,7 +699,7 @@ impl Store {
             if let Some(stray) = failure.stray {
                 self.add_stray(id, stray);
                 self.retry_later(match stray {
-                    Stray::File => Retry::File(id),
+                    Stray::File | Stray::Quarantine => Retry::File(id),
                     Stray::Pack(record) => Retry::Undo(record),
                 });
             }

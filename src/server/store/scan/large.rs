@@ -36,7 +36,7 @@ pub(super) fn take_back(store: &Store, id: ShardId) -> io::Result<()> {
     let (aside, path) = (files::quarantined_path_of(id), files::path_of(id));
     match store.disk.open(&path, Access::Cached) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        opened => return opened.map(drop),
+        opened => return opened.map(|_| store.add_stray(id, Stray::Quarantine)),
     }
     if examine(store, &aside, id)?.is_ok() {
         store.disk.rename(&aside, &path)?;

@@ -145,8 +145,9 @@ impl Store {
     fn recover_file(&self, id: ShardId) -> io::Result<()> {
         let _claim = self.claims.take(vec![id]);
         let known = self.index.read().get_any(id);
-        if known.is_none() {
-            large::take_back(self, id)?;
+        match known {
+            None => large::take_back(self, id)?,
+            Some(_) => self.add_stray(id, Stray::Quarantine),
         }
         let examined = large::open_by_name(self, id)?;
         match self.files.sync_name(id) {
