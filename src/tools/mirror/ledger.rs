@@ -147,7 +147,7 @@ impl<'a> Ledger<'a> {
 
     fn name_stray(&self, path: &Path) {
         let text = format!(
-            "{} does not seem to come from the source, so it moves to {HOME}/replaced, and is deleted within a week",
+            "{} does not match the source, so it moves to {HOME}/replaced, and is deleted within a week",
             quoted(path)
         );
         match self.strays.fetch_add(1, Ordering::Relaxed) {

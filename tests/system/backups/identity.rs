@@ -103,7 +103,7 @@ pub(super) fn a_mirror_spares_servers_and_nodes_and_names_other_files() {
     for kept in ["dir/server-1", "node"] {
         assert!(said.contains(&format!("{kept} is left alone")), "{said}");
     }
-    let is_named = |path| said.contains(&format!("{path} does not seem to come from the source"));
+    let is_named = |path| said.contains(&format!("{path} does not match the source"));
     assert!(["notes", "new", "old/stray"].into_iter().all(is_named), "{said}");
     assert!(!is_named("old/own"), "{said}");
 
