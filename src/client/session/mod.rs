@@ -89,6 +89,7 @@ pub(crate) struct Session {
     stalled: Mutex<Vec<ServerId>>,
     pub(crate) tickets: Arc<Tickets>,
     credits: Mutex<Credits>,
+    renewed_at: Mutex<Duration>,
 
     // The stages that every request and its reply pass through.
     pub(crate) past: SnapshotDirs,
@@ -146,6 +147,7 @@ impl Session {
             stalled: Mutex::default(),
             tickets: Arc::default(),
             credits: Mutex::default(),
+            renewed_at: Mutex::default(),
             keys: Mutex::default(),
             past: SnapshotDirs::new(&journal),
             deferred: DeferredQueue::default(),
@@ -276,6 +278,11 @@ impl Session {
         }
     }
 
+    /// Returns when the last answered renewal was sent.
+    pub(crate) fn renewed_at(&self) -> Duration {
+        *self.renewed_at.lock()
+    }
+
     /// Renews now, which also fetches a changed placement map.
     pub(crate) async fn renew(&self) {
         self.renew_with(self.tickets.are_due(self.clock.monotonic())).await;
@@ -318,6 +325,7 @@ impl Session {
         }
         self.leases.set_space(renewed.space);
         self.credits.lock().told(&renewed.credits, spent);
+        *self.renewed_at.lock() = sent;
         if renewed.prolonged {
             self.extend_lease(session, sent);
         }

@@ -47,6 +47,9 @@ const VOLUME_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to retry full servers while waiting for other servers.
 const FULL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
+/// A server's heartbeat reports a change of its free space within this time.
+const REPORT_DELAY: Duration = Duration::from_millis(1400);
+
 /// A small stripe leaves a fast server that has been silent for this long. The usual rule for late
 /// shards needs other shards to finish, and all the stripe's fast servers may hang.
 const FAST_SILENCE_MAX: Duration = Duration::from_millis(1500);
@@ -316,10 +319,10 @@ impl Placer {
 
     /// Returns the servers that are full according to the map, or to a refusal that is newer.
     fn known_full(&self, map: &PlacementMap, wanted: Wanted) -> Vec<ServerId> {
-        let mut full = self.full.lock().since(wanted.asked);
-        let now = self.session.monotonic();
-        let refusing = map.servers.iter().filter(|it| self.full.lock().still_refuses(it, now));
-        full.extend(refusing.map(|server| server.id));
+        // A refused attempt leaves useless shards on other servers. Repeating it before the credit
+        // has counted them would take the space that accepted writes need.
+        let counted_until = self.session.renewed_at().saturating_sub(REPORT_DELAY);
+        let mut full = self.full.lock().since(wanted.asked.min(counted_until));
         let freed = || self.compacted.iter().flat_map(|old| &old.shards);
         let stays_full = |id: &ServerId| freed().all(|place| place.server != *id);
         full.extend(placement::full(map, wanted.length).filter(stays_full));
@@ -461,11 +464,8 @@ impl Placer {
             }
             Ok(epoch) => Event::Finished(index, server, epoch),
             Err(ShardError::Refused(Refusal::Full)) => {
-                let map = self.session.placement();
-                let entry = map.servers.iter().find(|entry| entry.id == server);
-                let free = entry.map_or(0, |entry| entry.free_bytes);
-                let is_news = self.full.lock().note(server, free, self.session.monotonic());
-                if is_news && !map.is_fast(server) {
+                let is_news = self.full.lock().note(server, self.session.monotonic());
+                if is_news && !self.session.placement().is_fast(server) {
                     log::warn!("server {server} is full: new data goes to others");
                 }
                 sometimes!("a server is full");

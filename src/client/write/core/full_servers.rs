@@ -12,7 +12,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::types::{ServerEntry, ServerId};
+use crate::types::ServerId;
 
 /// A server that was full gets no new data for this long, provided that there is an alternative.
 const FULL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,33 +23,25 @@ const CATCH_UP: Duration = Duration::from_secs(3);
 
 #[derive(Default, Debug)]
 pub(crate) struct FullServers {
-    /// When each server last reported that it was full, and its free bytes in the map of that time.
-    said: HashMap<ServerId, (Duration, u64)>,
+    /// When each server last reported that it was full.
+    said: HashMap<ServerId, Duration>,
     /// The servers that were full when the last stripe was placed, and when that set last changed.
     waited_for: (Vec<ServerId>, Duration),
 }
 
 impl FullServers {
     /// Records that a server reported being full. Returns true if it had not done so recently.
-    pub(crate) fn note(&mut self, server: ServerId, free_in_map: u64, now: Duration) -> bool {
-        let before = self.said.insert(server, (now, free_in_map));
-        before.is_none_or(|(before, _)| now.saturating_sub(before) > FULL_TIMEOUT)
+    pub(crate) fn note(&mut self, server: ServerId, now: Duration) -> bool {
+        let before = self.said.insert(server, now);
+        before.is_none_or(|before| now.saturating_sub(before) > FULL_TIMEOUT)
     }
 
     pub(crate) fn recent(&self, now: Duration) -> Vec<ServerId> {
         self.since(now.saturating_sub(FULL_TIMEOUT))
     }
 
-    /// Returns true if the server has lately refused a shard, and the map has had no news of its
-    /// free space since then. It would refuse again, and the other shards of each such attempt
-    /// would take the space that accepted writes need.
-    pub(crate) fn still_refuses(&self, server: &ServerEntry, now: Duration) -> bool {
-        let said = self.said.get(&server.id);
-        said.is_some_and(|(at, free)| *free == server.free_bytes && now <= *at + FULL_TIMEOUT)
-    }
-
     pub(crate) fn since(&self, moment: Duration) -> Vec<ServerId> {
-        let said = self.said.iter().filter(|(_, (at, _))| *at >= moment);
+        let said = self.said.iter().filter(|(_, at)| **at >= moment);
         said.map(|(server, _)| *server).collect()
     }
 
@@ -74,12 +66,12 @@ mod tests {
     #[test]
     fn a_full_server_is_left_alone_for_a_while() {
         let (mut full, one) = (FullServers::default(), ServerId(1));
-        assert!(full.note(one, 0, at(100)));
-        assert!(!full.note(one, 0, at(101)));
+        assert!(full.note(one, at(100)));
+        assert!(!full.note(one, at(101)));
         assert_eq!(full.recent(at(131)), [one]);
         assert_eq!(full.since(at(102)), [], "whoever began later asks it again");
         assert_eq!(full.recent(at(132)), []);
-        assert!(full.note(one, 0, at(132)));
+        assert!(full.note(one, at(132)));
     }
 
     #[test]
