@@ -9,7 +9,7 @@ use crate::host::config::reachability::{
 use crate::host::config::{ClientFile, ConfigFile};
 use crate::host::text::print;
 
-/// What to do if this machine cannot listen at an address now.
+/// Decides how a command treats an address at which this machine cannot listen now.
 #[derive(Clone, Copy)]
 pub(crate) enum IfUnavailable {
     Refuse,
