@@ -330,6 +330,7 @@ impl SnapshotDirs {
 }
 
 /// Returns true if an operation would change an inode in a snapshot.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub(crate) fn is_changed_by(op: &Op) -> bool {
     let subject = match op {
         Op::Create(create) => create.parent,

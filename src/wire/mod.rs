@@ -45,6 +45,7 @@ pub(crate) mod machines;
 pub mod metadata;
 pub(crate) mod mirrors;
 pub mod mutations;
+mod op_properties;
 pub(crate) mod path;
 pub(crate) mod peers;
 pub mod queries;

@@ -4,8 +4,6 @@
 //! [`Request::Mutate`](super::metadata::Request::Mutate). Each occupies a slot of the session, so a
 //! mutation whose reply was lost can be sent again and is still applied only once.
 
-use std::ops::Range;
-
 use bincode::{Decode, Encode};
 
 use super::compaction::Relocate;
@@ -13,10 +11,6 @@ use super::deferred_ops::DeferredOp;
 use super::locks::SetLock;
 use super::lost_attrs::LostAttrs;
 use super::queries::SnapshotId;
-use crate::types::level::{
-    ALL_DEFER_LEVEL, CANCEL_LEVEL, CLONE_VERSION_LEVEL, LOCK_DELEGATIONS_LEVEL, REDO_ATTRS_LEVEL,
-    WHITEOUT_LEVEL,
-};
 use crate::types::{
     Attr, DataVersion, Epoch, Errno, FileKind, Ino, LockRequest, LockTable, OpSeq, Slot, SlotSeq,
     StripeId, StripePiece, StripeRecord, Timestamp, VolumeId, limits, sealed,
@@ -208,107 +202,6 @@ pub enum Op {
     /// Like [`Hold`](Self::Hold), in order to set the attributes of the directory and its files. It
     /// is also allowed with a subtree or a file quota. Level 5.
     HoldAttrs { dir: Ino },
-}
-
-impl Op {
-    /// Returns the lowest level that supports this operation.
-    pub fn since(&self) -> u32 {
-        match self {
-            Self::CloneAsOf { .. }
-            | Self::SetHeld(_)
-            | Self::Steps(_)
-            | Self::Redo(_)
-            | Self::Hold { .. } => 3,
-            Self::Create(create) if create.holds_directory() => 3,
-            Self::Rename(Rename { mode: RenameMode::Whiteout(_), .. }) => WHITEOUT_LEVEL,
-            Self::Cancel => CANCEL_LEVEL,
-            Self::RedoAttrs(_) => REDO_ATTRS_LEVEL,
-            Self::CloneVersion { .. } => CLONE_VERSION_LEVEL,
-            Self::HoldLocks { .. } | Self::ReturnLocks { .. } => LOCK_DELEGATIONS_LEVEL,
-            Self::ReserveInodes { .. } | Self::ReturnInodes | Self::HoldAttrs { .. } => {
-                ALL_DEFER_LEVEL
-            }
-            _ => 1,
-        }
-    }
-
-    /// Returns the names that this operation creates, removes or replaces, each with its directory.
-    /// The names in deferred operations are not included.
-    pub(crate) fn names(&self) -> Vec<(Ino, &[u8])> {
-        match self {
-            Self::Create(Create { parent, name, .. })
-            | Self::Link { parent, name, .. }
-            | Self::Unlink { parent, name }
-            | Self::Rmdir { parent, name } => vec![(*parent, name)],
-            Self::Rename(Rename { parent, name, new_parent, new_name, .. }) => {
-                vec![(*parent, name), (*new_parent, new_name)]
-            }
-            _ => Vec::new(),
-        }
-    }
-
-    /// Returns the bytes of its file that a truncation or a hole punch discards.
-    pub(crate) fn discarded_range(&self) -> Option<Range<u64>> {
-        match *self {
-            Self::Truncate { size, .. } => Some(size..u64::MAX),
-            Self::Punch { offset, length, .. } => Some(offset..offset.saturating_add(length)),
-            _ => None,
-        }
-    }
-
-    /// Returns the existing directory whose delegation this operation requests.
-    pub(crate) fn wanted_directory(&self) -> Option<Ino> {
-        let (Self::Hold { dir } | Self::HoldAttrs { dir }) = *self else { return None };
-        Some(dir)
-    }
-
-    /// Returns the request if this operation takes a lock, as opposed to releasing one.
-    pub(crate) fn new_lock(&self) -> Option<&LockRequest> {
-        let Self::Lock(SetLock { request, .. }) = self else { return None };
-        request.mode.map(|_| request)
-    }
-
-    /// Returns the files to which a commit or a clone gives new content.
-    pub(crate) fn written(&self) -> Vec<Ino> {
-        match self {
-            Self::Commit(commit) => commit.pieces.iter().map(|piece| piece.piece.ino).collect(),
-            Self::Clone(range)
-            | Self::CloneAsOf { range, .. }
-            | Self::CloneVersion { range, .. } => vec![range.to],
-            _ => Vec::new(),
-        }
-    }
-
-    /// Returns the deferred operations that this operation carries.
-    pub fn deferred_ops(&self) -> &[DeferredOp] {
-        match self {
-            Self::Steps(ops) => ops,
-            Self::Redo(op) => std::slice::from_ref(op),
-            _ => &[],
-        }
-    }
-
-    /// The name under which [`Self::deferred_ops`] was released.
-    #[doc(hidden)]
-    pub fn steps(&self) -> &[DeferredOp] {
-        self.deferred_ops()
-    }
-
-    /// Returns true if the operation releases something that other sessions may be waiting for.
-    /// Such an operation needs no other session's permission.
-    pub fn gives_back(&self) -> bool {
-        match self {
-            Self::Release { .. }
-            | Self::Commit(_)
-            | Self::SetHeld(_)
-            | Self::Steps(_)
-            | Self::ReturnLocks { .. }
-            | Self::ReturnInodes
-            | Self::Cancel => true,
-            Self::Lock(lock) => lock.request.mode.is_none(),
-            _ => false,
-        }
-    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]

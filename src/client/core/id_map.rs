@@ -42,6 +42,7 @@ impl IdMap {
     }
 
     /// Translates outgoing operations to cluster IDs.
+    #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub(crate) fn outgoing(&self, ops: &mut [Op]) {
         if self.is_plain() {
             return;
@@ -68,7 +69,35 @@ impl IdMap {
                     self.outgoing_changes(&mut lost.set.changes);
                     lost.base = self.as_stored(lost.base.clone());
                 }
-                _ => {}
+                Op::Link { .. }
+                | Op::Unlink { .. }
+                | Op::Rmdir { .. }
+                | Op::Rename(_)
+                | Op::Accessed { .. }
+                | Op::Truncate { .. }
+                | Op::Punch { .. }
+                | Op::Clone(_)
+                | Op::SetXattr { .. }
+                | Op::RemoveXattr { .. }
+                | Op::Commit(_)
+                | Op::Relocate(_)
+                | Op::Acquire { .. }
+                | Op::Release { .. }
+                | Op::SetMd5 { .. }
+                | Op::Reserve(_)
+                | Op::Lock(_)
+                | Op::LeaseInodes
+                | Op::LeaseStripes { .. }
+                | Op::CloseStripes { .. }
+                | Op::CloneAsOf { .. }
+                | Op::Hold { .. }
+                | Op::Cancel
+                | Op::CloneVersion { .. }
+                | Op::HoldLocks { .. }
+                | Op::ReturnLocks { .. }
+                | Op::ReserveInodes { .. }
+                | Op::ReturnInodes
+                | Op::HoldAttrs { .. } => {}
             }
         }
     }

@@ -17,16 +17,48 @@ pub(crate) struct Unanswered(Vec<Subject>);
 impl Unanswered {
     /// Returns the subjects to pass to [`Self::end`]. Changes under a grant have none, because
     /// other mounts wait for the grant.
+    #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub(crate) fn begin(&mut self, ops: &[Op]) -> Vec<Subject> {
         let mut subjects: Vec<Subject> = Vec::new();
         for op in ops {
             subjects.extend(op.names().into_iter().map(|(dir, name)| (dir, Some(name.to_vec()))));
-            if let Op::SetAttr { ino, .. }
-            | Op::SetXattr { ino, .. }
-            | Op::RemoveXattr { ino, .. }
-            | Op::Link { ino, .. } = op
-            {
-                subjects.push((*ino, None));
+            match op {
+                Op::SetAttr { ino, .. }
+                | Op::SetXattr { ino, .. }
+                | Op::RemoveXattr { ino, .. }
+                | Op::Link { ino, .. } => subjects.push((*ino, None)),
+                Op::Create(_)
+                | Op::TmpFile(_)
+                | Op::Unlink { .. }
+                | Op::Rmdir { .. }
+                | Op::Rename(_)
+                | Op::Accessed { .. }
+                | Op::Truncate { .. }
+                | Op::Punch { .. }
+                | Op::Clone(_)
+                | Op::Commit(_)
+                | Op::Relocate(_)
+                | Op::Acquire { .. }
+                | Op::Release { .. }
+                | Op::SetMd5 { .. }
+                | Op::Reserve(_)
+                | Op::Lock(_)
+                | Op::LeaseInodes
+                | Op::LeaseStripes { .. }
+                | Op::CloseStripes { .. }
+                | Op::CloneAsOf { .. }
+                | Op::SetHeld(_)
+                | Op::Steps(_)
+                | Op::Redo(_)
+                | Op::Hold { .. }
+                | Op::Cancel
+                | Op::RedoAttrs(_)
+                | Op::CloneVersion { .. }
+                | Op::HoldLocks { .. }
+                | Op::ReturnLocks { .. }
+                | Op::ReserveInodes { .. }
+                | Op::ReturnInodes
+                | Op::HoldAttrs { .. } => {}
             }
         }
         self.0.extend_from_slice(&subjects);

@@ -278,6 +278,7 @@ impl DeferredOps {
 
     /// Records that a change is being sent to the monitors. [`Self::end`] must follow. Returns the
     /// last deferred operation that must be saved before the change.
+    #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub fn begin(&mut self, op: &Op, session: SessionId, now: Duration) -> DeferredSeq {
         self.busy.extend(busy_by(op));
         match op {
@@ -286,7 +287,39 @@ impl DeferredOps {
             Op::Create(new) if new.holds_directory() => {
                 self.dirs.insert(new.ino, Delegation::made_in(new.parent, session, now));
             }
-            _ => {}
+            Op::Create(_)
+            | Op::TmpFile(_)
+            | Op::Link { .. }
+            | Op::Unlink { .. }
+            | Op::Rmdir { .. }
+            | Op::Rename(_)
+            | Op::SetAttr { .. }
+            | Op::Accessed { .. }
+            | Op::Truncate { .. }
+            | Op::Punch { .. }
+            | Op::Clone(_)
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::Commit(_)
+            | Op::Relocate(_)
+            | Op::Acquire { .. }
+            | Op::Release { .. }
+            | Op::SetMd5 { .. }
+            | Op::Reserve(_)
+            | Op::Lock(_)
+            | Op::CloseStripes { .. }
+            | Op::CloneAsOf { .. }
+            | Op::SetHeld(_)
+            | Op::Steps(_)
+            | Op::Redo(_)
+            | Op::Cancel
+            | Op::RedoAttrs(_)
+            | Op::CloneVersion { .. }
+            | Op::HoldLocks { .. }
+            | Op::ReturnLocks { .. }
+            | Op::ReserveInodes { .. }
+            | Op::ReturnInodes
+            | Op::HoldAttrs { .. } => {}
         }
         self.last_in(session)
     }
@@ -301,10 +334,7 @@ impl DeferredOps {
     pub fn end(&mut self, op: &Op, reply: &Result<Reply, Errno>, now: Duration) {
         let over = busy_by(op);
         if !over.is_empty() {
-            self.note_change(
-                matches!(op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_)),
-                now,
-            );
+            self.note_change(op.removes_name(), now);
         }
         for busy in over {
             let at = self.busy.iter().position(|other| *other == busy).expect("it has begun");
@@ -337,7 +367,41 @@ impl DeferredOps {
                 }
             }
             (Op::Release { ino }, _) => drop(self.crossing.remove(ino)),
-            _ => {}
+            (
+                Op::TmpFile(_)
+                | Op::Link { .. }
+                | Op::Unlink { .. }
+                | Op::Rmdir { .. }
+                | Op::Rename(_)
+                | Op::SetAttr { .. }
+                | Op::Accessed { .. }
+                | Op::Truncate { .. }
+                | Op::Punch { .. }
+                | Op::Clone(_)
+                | Op::SetXattr { .. }
+                | Op::RemoveXattr { .. }
+                | Op::Commit(_)
+                | Op::Relocate(_)
+                | Op::Acquire { .. }
+                | Op::SetMd5 { .. }
+                | Op::Reserve(_)
+                | Op::Lock(_)
+                | Op::LeaseInodes
+                | Op::LeaseStripes { .. }
+                | Op::CloseStripes { .. }
+                | Op::CloneAsOf { .. }
+                | Op::SetHeld(_)
+                | Op::Steps(_)
+                | Op::Redo(_)
+                | Op::Cancel
+                | Op::RedoAttrs(_)
+                | Op::CloneVersion { .. }
+                | Op::HoldLocks { .. }
+                | Op::ReturnLocks { .. }
+                | Op::ReserveInodes { .. }
+                | Op::ReturnInodes,
+                _,
+            ) => {}
         }
     }
 
@@ -443,6 +507,7 @@ impl DeferredOps {
     }
 }
 
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn busy_by(op: &Op) -> Vec<Busy> {
     let dirs = op.names().into_iter().map(|(dir, _)| dir);
     let mut busy: Vec<Busy> = dirs.clone().map(Busy::Inode).collect();
@@ -453,7 +518,35 @@ fn busy_by(op: &Op) -> Vec<Busy> {
         | Op::SetAttr { ino, .. }
         | Op::SetXattr { ino, .. }
         | Op::RemoveXattr { ino, .. } => busy.push(Busy::Inode(*ino)),
-        _ => {}
+        Op::TmpFile(_)
+        | Op::Unlink { .. }
+        | Op::Accessed { .. }
+        | Op::Truncate { .. }
+        | Op::Punch { .. }
+        | Op::Clone(_)
+        | Op::Commit(_)
+        | Op::Relocate(_)
+        | Op::Acquire { .. }
+        | Op::Release { .. }
+        | Op::SetMd5 { .. }
+        | Op::Reserve(_)
+        | Op::Lock(_)
+        | Op::LeaseInodes
+        | Op::LeaseStripes { .. }
+        | Op::CloseStripes { .. }
+        | Op::CloneAsOf { .. }
+        | Op::SetHeld(_)
+        | Op::Steps(_)
+        | Op::Redo(_)
+        | Op::Hold { .. }
+        | Op::Cancel
+        | Op::RedoAttrs(_)
+        | Op::CloneVersion { .. }
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
+        | Op::ReserveInodes { .. }
+        | Op::ReturnInodes
+        | Op::HoldAttrs { .. } => {}
     }
     busy
 }

@@ -65,8 +65,44 @@ tables! {
 
 impl InFlight {
     /// Returns true for a background mutation whose reply changes no row except its slot.
+    #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub(crate) fn affects_no_rows(&self) -> bool {
-        matches!(self.op, Op::ReturnLocks { .. } | Op::ReturnInodes | Op::Accessed { .. })
+        match self.op {
+            Op::ReturnLocks { .. } | Op::ReturnInodes | Op::Accessed { .. } => true,
+            Op::Create(_)
+            | Op::TmpFile(_)
+            | Op::Link { .. }
+            | Op::Unlink { .. }
+            | Op::Rmdir { .. }
+            | Op::Rename(_)
+            | Op::SetAttr { .. }
+            | Op::Truncate { .. }
+            | Op::Punch { .. }
+            | Op::Clone(_)
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::Commit(_)
+            | Op::Relocate(_)
+            | Op::Acquire { .. }
+            | Op::Release { .. }
+            | Op::SetMd5 { .. }
+            | Op::Reserve(_)
+            | Op::Lock(_)
+            | Op::LeaseInodes
+            | Op::LeaseStripes { .. }
+            | Op::CloseStripes { .. }
+            | Op::CloneAsOf { .. }
+            | Op::SetHeld(_)
+            | Op::Steps(_)
+            | Op::Redo(_)
+            | Op::Hold { .. }
+            | Op::Cancel
+            | Op::RedoAttrs(_)
+            | Op::CloneVersion { .. }
+            | Op::HoldLocks { .. }
+            | Op::ReserveInodes { .. }
+            | Op::HoldAttrs { .. } => false,
+        }
     }
 
     /// Returns the mutation that settles this one after its process has died.
@@ -207,17 +243,84 @@ impl Rows {
                 self.mark_gone(removed.attr.ino);
             }
             (op, Reply::Inode(attr)) => self.inode_changed(op, attr),
-            _ => {}
+            (
+                Op::Create(_)
+                | Op::TmpFile(_)
+                | Op::Link { .. }
+                | Op::Unlink { .. }
+                | Op::Rmdir { .. }
+                | Op::Rename(_)
+                | Op::SetAttr { .. }
+                | Op::Accessed { .. }
+                | Op::Truncate { .. }
+                | Op::Punch { .. }
+                | Op::Clone(_)
+                | Op::SetXattr { .. }
+                | Op::RemoveXattr { .. }
+                | Op::Commit(_)
+                | Op::Relocate(_)
+                | Op::Acquire { .. }
+                | Op::SetMd5 { .. }
+                | Op::Lock(_)
+                | Op::LeaseInodes
+                | Op::LeaseStripes { .. }
+                | Op::CloseStripes { .. }
+                | Op::CloneAsOf { .. }
+                | Op::Redo(_)
+                | Op::Hold { .. }
+                | Op::Cancel
+                | Op::RedoAttrs(_)
+                | Op::CloneVersion { .. }
+                | Op::HoldLocks { .. }
+                | Op::ReturnLocks { .. }
+                | Op::ReserveInodes { .. }
+                | Op::ReturnInodes
+                | Op::HoldAttrs { .. },
+                _,
+            ) => {}
         }
     }
 
     /// A clone needs no case here, because its files are clean.
+    #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     fn inode_changed(&mut self, op: &Op, attr: &Attr) {
         let sets_mtime = match *op {
             Op::Truncate { mtime, .. } => mtime.is_some(),
             Op::Punch { .. } => true,
             Op::SetAttr { changes, .. } => changes.mtime.is_some(),
-            _ => return,
+            Op::Create(_)
+            | Op::TmpFile(_)
+            | Op::Link { .. }
+            | Op::Unlink { .. }
+            | Op::Rmdir { .. }
+            | Op::Rename(_)
+            | Op::Accessed { .. }
+            | Op::Clone(_)
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::Commit(_)
+            | Op::Relocate(_)
+            | Op::Acquire { .. }
+            | Op::Release { .. }
+            | Op::SetMd5 { .. }
+            | Op::Reserve(_)
+            | Op::Lock(_)
+            | Op::LeaseInodes
+            | Op::LeaseStripes { .. }
+            | Op::CloseStripes { .. }
+            | Op::CloneAsOf { .. }
+            | Op::SetHeld(_)
+            | Op::Steps(_)
+            | Op::Redo(_)
+            | Op::Hold { .. }
+            | Op::Cancel
+            | Op::RedoAttrs(_)
+            | Op::CloneVersion { .. }
+            | Op::HoldLocks { .. }
+            | Op::ReturnLocks { .. }
+            | Op::ReserveInodes { .. }
+            | Op::ReturnInodes
+            | Op::HoldAttrs { .. } => return,
         };
         if sets_mtime {
             self.change_file(attr.ino, |file| file.mtime = None);
@@ -257,7 +360,42 @@ impl Rows {
             (op, Some(request)) if step_of(op).is_some() => {
                 self.put(Step::Failure.key(request), &Receipt::Failed(Errno::Io));
             }
-            _ => {}
+            (
+                Op::Create(_)
+                | Op::TmpFile(_)
+                | Op::Link { .. }
+                | Op::Unlink { .. }
+                | Op::Rmdir { .. }
+                | Op::Rename(_)
+                | Op::SetAttr { .. }
+                | Op::Accessed { .. }
+                | Op::Truncate { .. }
+                | Op::Punch { .. }
+                | Op::Clone(_)
+                | Op::SetXattr { .. }
+                | Op::RemoveXattr { .. }
+                | Op::Relocate(_)
+                | Op::Acquire { .. }
+                | Op::SetMd5 { .. }
+                | Op::Reserve(_)
+                | Op::Lock(_)
+                | Op::LeaseInodes
+                | Op::LeaseStripes { .. }
+                | Op::CloseStripes { .. }
+                | Op::CloneAsOf { .. }
+                | Op::SetHeld(_)
+                | Op::Redo(_)
+                | Op::Hold { .. }
+                | Op::Cancel
+                | Op::RedoAttrs(_)
+                | Op::CloneVersion { .. }
+                | Op::HoldLocks { .. }
+                | Op::ReturnLocks { .. }
+                | Op::ReserveInodes { .. }
+                | Op::ReturnInodes
+                | Op::HoldAttrs { .. },
+                _,
+            ) => {}
         }
     }
 
@@ -271,6 +409,7 @@ impl Rows {
 }
 
 /// Returns `None` for a mutation that a resent request may repeat.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn step_of(op: &Op) -> Option<Step> {
     match op {
         Op::Create(_) | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_) => Some(Step::Name),
@@ -281,7 +420,30 @@ fn step_of(op: &Op) -> Option<Step> {
         Op::Punch { .. } | Op::Clone(_) | Op::CloneAsOf { .. } | Op::CloneVersion { .. } => {
             Some(Step::Content)
         }
-        _ => None,
+        Op::TmpFile(_)
+        | Op::Accessed { .. }
+        | Op::Truncate { .. }
+        | Op::Commit(_)
+        | Op::Relocate(_)
+        | Op::Acquire { .. }
+        | Op::Release { .. }
+        | Op::SetMd5 { .. }
+        | Op::Reserve(_)
+        | Op::Lock(_)
+        | Op::LeaseInodes
+        | Op::LeaseStripes { .. }
+        | Op::CloseStripes { .. }
+        | Op::SetHeld(_)
+        | Op::Steps(_)
+        | Op::Redo(_)
+        | Op::Hold { .. }
+        | Op::Cancel
+        | Op::RedoAttrs(_)
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
+        | Op::ReserveInodes { .. }
+        | Op::ReturnInodes
+        | Op::HoldAttrs { .. } => None,
     }
 }
 

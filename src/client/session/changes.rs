@@ -388,12 +388,45 @@ impl Session {
 
 /// Returns true if a request may be chained behind deferred operations. It must be small, and must
 /// contain no name, because waiting for a key would hold up the whole queue.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn follows_deferred_ops(ops: &[Op], coupling: Coupling) -> bool {
-    (ops.len() == 1 || coupling == Coupling::Chain)
-        && matches!(
-            ops[0],
-            Op::SetAttr { .. } | Op::Clone(_) | Op::CloneAsOf { .. } | Op::CloneVersion { .. }
-        )
+    match ops[0] {
+        Op::SetAttr { .. } | Op::Clone(_) | Op::CloneAsOf { .. } | Op::CloneVersion { .. } => {
+            ops.len() == 1 || coupling == Coupling::Chain
+        }
+        Op::Create(_)
+        | Op::TmpFile(_)
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::Rename(_)
+        | Op::Accessed { .. }
+        | Op::Truncate { .. }
+        | Op::Punch { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Commit(_)
+        | Op::Relocate(_)
+        | Op::Acquire { .. }
+        | Op::Release { .. }
+        | Op::SetMd5 { .. }
+        | Op::Reserve(_)
+        | Op::Lock(_)
+        | Op::LeaseInodes
+        | Op::LeaseStripes { .. }
+        | Op::CloseStripes { .. }
+        | Op::SetHeld(_)
+        | Op::Steps(_)
+        | Op::Redo(_)
+        | Op::Hold { .. }
+        | Op::Cancel
+        | Op::RedoAttrs(_)
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
+        | Op::ReserveInodes { .. }
+        | Op::ReturnInodes
+        | Op::HoldAttrs { .. } => false,
+    }
 }
 
 pub(crate) fn refused_after_loss() -> Errno {

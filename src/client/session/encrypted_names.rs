@@ -151,10 +151,45 @@ impl Session {
     }
 }
 
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn creations(op: &Op) -> Vec<&Create> {
     match op {
         Op::Create(create) => vec![create],
-        _ => op.deferred_ops().iter().filter_map(DeferredOp::made).collect(),
+        Op::TmpFile(_)
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::Rename(_)
+        | Op::SetAttr { .. }
+        | Op::Accessed { .. }
+        | Op::Truncate { .. }
+        | Op::Punch { .. }
+        | Op::Clone(_)
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Commit(_)
+        | Op::Relocate(_)
+        | Op::Acquire { .. }
+        | Op::Release { .. }
+        | Op::SetMd5 { .. }
+        | Op::Reserve(_)
+        | Op::Lock(_)
+        | Op::LeaseInodes
+        | Op::LeaseStripes { .. }
+        | Op::CloseStripes { .. }
+        | Op::CloneAsOf { .. }
+        | Op::SetHeld(_)
+        | Op::Steps(_)
+        | Op::Redo(_)
+        | Op::Hold { .. }
+        | Op::Cancel
+        | Op::RedoAttrs(_)
+        | Op::CloneVersion { .. }
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
+        | Op::ReserveInodes { .. }
+        | Op::ReturnInodes
+        | Op::HoldAttrs { .. } => op.deferred_ops().iter().filter_map(DeferredOp::made).collect(),
     }
 }
 
@@ -193,6 +228,7 @@ impl NameKeys {
         }
     }
 
+    #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     fn encrypt_op(&self, mut op: Op) -> Op {
         match &mut op {
             Op::Create(create) => self.encrypt_creation(create),
@@ -210,7 +246,34 @@ impl NameKeys {
                     *value = key.encrypt_value(*ino, name, value);
                 }
             }
-            _ => {}
+            Op::TmpFile(_)
+            | Op::SetAttr { .. }
+            | Op::Accessed { .. }
+            | Op::Truncate { .. }
+            | Op::Punch { .. }
+            | Op::Clone(_)
+            | Op::RemoveXattr { .. }
+            | Op::Commit(_)
+            | Op::Relocate(_)
+            | Op::Acquire { .. }
+            | Op::Release { .. }
+            | Op::SetMd5 { .. }
+            | Op::Reserve(_)
+            | Op::Lock(_)
+            | Op::LeaseInodes
+            | Op::LeaseStripes { .. }
+            | Op::CloseStripes { .. }
+            | Op::CloneAsOf { .. }
+            | Op::SetHeld(_)
+            | Op::Hold { .. }
+            | Op::Cancel
+            | Op::RedoAttrs(_)
+            | Op::CloneVersion { .. }
+            | Op::HoldLocks { .. }
+            | Op::ReturnLocks { .. }
+            | Op::ReserveInodes { .. }
+            | Op::ReturnInodes
+            | Op::HoldAttrs { .. } => {}
         }
         op
     }

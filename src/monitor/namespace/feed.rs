@@ -44,6 +44,7 @@ pub(super) fn record(
 }
 
 impl Describer<'_> {
+    #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub(super) fn op(&mut self, op: &Op, step: &Step) -> Result<(), StoreError> {
         // A part of a truncation counts as a write, because its session may never finish it.
         let reply = if let Step::Done(reply) = step { reply } else { &Reply::Done };

@@ -106,6 +106,7 @@ pub fn still_held(read: &dyn Read, grants: &[(Ino, OpSeq)]) -> Result<Vec<Ino>, 
 }
 
 /// Returns the inodes whose own content, attributes, grant or locks an operation concerns.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub fn subjects(op: &Op) -> Vec<Ino> {
     match op {
         Op::Create(create) => vec![create.ino],
@@ -144,6 +145,7 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
 }
 
 /// Returns the directories whose entries an operation refers to.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub fn directories(op: &Op) -> Vec<Ino> {
     match op {
         Op::Create(create) => vec![create.parent],
@@ -157,7 +159,35 @@ pub fn directories(op: &Op) -> Vec<Ino> {
             vec![*parent]
         }
         Op::Rename(rename) => vec![rename.parent, rename.new_parent],
-        _ => Vec::new(),
+        Op::TmpFile(_)
+        | Op::SetAttr { .. }
+        | Op::Accessed { .. }
+        | Op::Truncate { .. }
+        | Op::Punch { .. }
+        | Op::Clone(_)
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Commit(_)
+        | Op::Relocate(_)
+        | Op::Acquire { .. }
+        | Op::Release { .. }
+        | Op::SetMd5 { .. }
+        | Op::Reserve(_)
+        | Op::Lock(_)
+        | Op::LeaseInodes
+        | Op::LeaseStripes { .. }
+        | Op::CloseStripes { .. }
+        | Op::CloneAsOf { .. }
+        | Op::SetHeld(_)
+        | Op::Hold { .. }
+        | Op::Cancel
+        | Op::RedoAttrs(_)
+        | Op::CloneVersion { .. }
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
+        | Op::ReserveInodes { .. }
+        | Op::ReturnInodes
+        | Op::HoldAttrs { .. } => Vec::new(),
     }
 }
 
@@ -168,7 +198,7 @@ pub fn directories(op: &Op) -> Vec<Ino> {
 /// version.
 pub fn touched_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     let mut touched = touched_itself(read, op)?;
-    if !matches!(op, Op::Create(_) | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_)) {
+    if !matches!(op, Op::Create(_)) && !op.removes_name() {
         return guarded(read, touched);
     }
     // The delegation of a directory begins to cover a file when its last name is left there, and
@@ -201,6 +231,7 @@ pub fn guarded(read: &dyn Read, mut inos: Vec<Ino>) -> Result<Vec<Ino>, StoreErr
 }
 
 /// Like [`touched_by_op`], but without the directories that [`guarded`] adds.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     match op {
         Op::Create(create) => Ok(vec![create.parent]),
@@ -289,10 +320,11 @@ pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, Stor
 /// that lease covers nothing that the operation changes. They may have the file open under the
 /// lease, however, and they report that when they return it.
 pub fn changed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
-    match op {
-        Op::Steps(_) => return Ok(left_by_deferred(op).collect()),
-        Op::Hold { dir } | Op::HoldAttrs { dir } => return Ok(vec![*dir]),
-        _ => {}
+    if let Op::Steps(_) = op {
+        return Ok(left_by_deferred(op).collect());
+    }
+    if let Some(dir) = op.wanted_directory() {
+        return Ok(vec![dir]);
     }
     let mut changed = directories(op);
     changed.extend(touched_itself(read, op)?);
@@ -323,6 +355,7 @@ pub fn moved_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
 /// Returns true if the operation must wait until all sessions have attached to a new leader,
 /// because it changes state that clients may cache under leases that the leader does not know about
 /// yet. Exclusive grants are known from the start.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub fn waits_for_grace(op: &Op) -> bool {
     match op {
         Op::Steps(_) => left_by_deferred(op).next().is_some(),
@@ -366,16 +399,51 @@ pub fn waits_for_grace(op: &Op) -> bool {
 
 /// Returns true if the operation removes or renames a directory entry.
 pub fn names_anything(op: &Op) -> bool {
-    matches!(op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_))
-        || left_by_deferred(op).next().is_some()
+    op.removes_name() || left_by_deferred(op).next().is_some()
 }
 
 /// Returns the inodes that lose a name if the operation succeeds.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub fn removed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     let (parent, name) = match op {
         Op::Unlink { parent, name } | Op::Rmdir { parent, name } => (*parent, name),
         Op::Rename(rename) if rename.mode.replaces() => (rename.new_parent, &rename.new_name),
-        _ => return Ok(op.deferred_ops().iter().filter_map(DeferredOp::removed).collect()),
+        Op::Create(_)
+        | Op::TmpFile(_)
+        | Op::Link { .. }
+        | Op::Rename(_)
+        | Op::SetAttr { .. }
+        | Op::Accessed { .. }
+        | Op::Truncate { .. }
+        | Op::Punch { .. }
+        | Op::Clone(_)
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Commit(_)
+        | Op::Relocate(_)
+        | Op::Acquire { .. }
+        | Op::Release { .. }
+        | Op::SetMd5 { .. }
+        | Op::Reserve(_)
+        | Op::Lock(_)
+        | Op::LeaseInodes
+        | Op::LeaseStripes { .. }
+        | Op::CloseStripes { .. }
+        | Op::CloneAsOf { .. }
+        | Op::SetHeld(_)
+        | Op::Steps(_)
+        | Op::Redo(_)
+        | Op::Hold { .. }
+        | Op::Cancel
+        | Op::RedoAttrs(_)
+        | Op::CloneVersion { .. }
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
+        | Op::ReserveInodes { .. }
+        | Op::ReturnInodes
+        | Op::HoldAttrs { .. } => {
+            return Ok(op.deferred_ops().iter().filter_map(DeferredOp::removed).collect());
+        }
     };
     Ok(Vec::from_iter(inodes::entry(read, parent, name)?.map(|entry| entry.ino)))
 }

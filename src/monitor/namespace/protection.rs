@@ -348,6 +348,7 @@ pub(crate) fn protections(read: &dyn Read) -> Result<Vec<retention::Protection>,
 
 /// Returns true if an operation would add to the data that protected snapshots hold. Removing a
 /// file that none of them shows does not, and still frees space on the monitors.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub(crate) fn adds_to_protected(read: &dyn Read, op: &Op) -> Result<bool, StoreError> {
     let inos = match op {
         Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_) => {
@@ -360,7 +361,32 @@ pub(crate) fn adds_to_protected(read: &dyn Read, op: &Op) -> Result<bool, StoreE
         Op::RedoAttrs(lost) => vec![lost.set.ino],
         // Its holder could change or remove any file in it without asking.
         Op::Hold { dir } | Op::HoldAttrs { dir } => vec![*dir],
-        _ => return Ok(false),
+        Op::Create(_)
+        | Op::TmpFile(_)
+        | Op::Link { .. }
+        | Op::Accessed { .. }
+        | Op::Clone(_)
+        | Op::SetXattr { .. }
+        | Op::Commit(_)
+        | Op::Relocate(_)
+        | Op::Acquire { .. }
+        | Op::Release { .. }
+        | Op::SetMd5 { .. }
+        | Op::Reserve(_)
+        | Op::Lock(_)
+        | Op::LeaseInodes
+        | Op::LeaseStripes { .. }
+        | Op::CloseStripes { .. }
+        | Op::CloneAsOf { .. }
+        | Op::SetHeld(_)
+        | Op::Steps(_)
+        | Op::Redo(_)
+        | Op::Cancel
+        | Op::CloneVersion { .. }
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
+        | Op::ReserveInodes { .. }
+        | Op::ReturnInodes => return Ok(false),
     };
     for ino in inos {
         let Some(inode) = get(read, &keys::inode(ino))? else { continue };

@@ -58,7 +58,45 @@ pub(super) fn names_left<'a>(
                 _ => Vec::new(),
             }
         }
-        _ => Vec::new(),
+        (
+            Op::Create(_)
+            | Op::TmpFile(_)
+            | Op::Link { .. }
+            | Op::Unlink { .. }
+            | Op::Rmdir { .. }
+            | Op::Rename(_)
+            | Op::SetAttr { .. }
+            | Op::Accessed { .. }
+            | Op::Truncate { .. }
+            | Op::Punch { .. }
+            | Op::Clone(_)
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::Commit(_)
+            | Op::Relocate(_)
+            | Op::Acquire { .. }
+            | Op::Release { .. }
+            | Op::SetMd5 { .. }
+            | Op::Reserve(_)
+            | Op::Lock(_)
+            | Op::LeaseInodes
+            | Op::LeaseStripes { .. }
+            | Op::CloseStripes { .. }
+            | Op::CloneAsOf { .. }
+            | Op::SetHeld(_)
+            | Op::Steps(_)
+            | Op::Redo(_)
+            | Op::Hold { .. }
+            | Op::Cancel
+            | Op::RedoAttrs(_)
+            | Op::CloneVersion { .. }
+            | Op::HoldLocks { .. }
+            | Op::ReturnLocks { .. }
+            | Op::ReserveInodes { .. }
+            | Op::ReturnInodes
+            | Op::HoldAttrs { .. },
+            _,
+        ) => Vec::new(),
     }
 }
 
@@ -82,6 +120,35 @@ pub(crate) fn inodes_of(op: &Op, reply: &Reply) -> Vec<Ino> {
         ) => vec![*ino],
         (Op::SetHeld(files), _) => files.iter().map(|file| file.ino).collect(),
         (Op::Clone(range), _) => vec![range.from, range.to],
-        _ => op.written(),
+        (
+            Op::Create(_)
+            | Op::TmpFile(_)
+            | Op::Unlink { .. }
+            | Op::Rmdir { .. }
+            | Op::Rename(_)
+            | Op::Accessed { .. }
+            | Op::Commit(_)
+            | Op::Relocate(_)
+            | Op::Acquire { .. }
+            | Op::Release { .. }
+            | Op::Reserve(_)
+            | Op::Lock(_)
+            | Op::LeaseInodes
+            | Op::LeaseStripes { .. }
+            | Op::CloseStripes { .. }
+            | Op::CloneAsOf { .. }
+            | Op::Steps(_)
+            | Op::Redo(_)
+            | Op::Hold { .. }
+            | Op::Cancel
+            | Op::RedoAttrs(_)
+            | Op::CloneVersion { .. }
+            | Op::HoldLocks { .. }
+            | Op::ReturnLocks { .. }
+            | Op::ReserveInodes { .. }
+            | Op::ReturnInodes
+            | Op::HoldAttrs { .. },
+            _,
+        ) => op.written(),
     }
 }

@@ -47,6 +47,7 @@ pub(crate) fn refusal(read: &dyn Read, op: &Op) -> Result<Option<Errno>, StoreEr
 /// A plain rename removes as much as it adds. A punch or truncate may split an extent, but also
 /// frees space. Locks are few and temporary. Deferred operations and their replays have already
 /// succeeded for their programs, so their directories are recalled instead.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn grows(op: &Op) -> bool {
     match op {
         Op::Create(_)

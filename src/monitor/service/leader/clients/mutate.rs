@@ -279,6 +279,7 @@ impl Leadership {
     }
 
     /// Wakes the tasks and waiters that an applied change may have unblocked.
+    #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     fn after(&self, session: SessionId, op: &Op, answer: &Result<Reply, Errno>) {
         let is_done = answer.is_ok();
         if matches!(answer, Ok(Reply::Removed(_) | Reply::Renamed { replaced: Some(_), .. }))
@@ -310,7 +311,37 @@ impl Leadership {
                     self.state.lock().servers.committed(&commit.stripe);
                 }
             }
-            _ => {}
+            Op::Create(_)
+            | Op::TmpFile(_)
+            | Op::Link { .. }
+            | Op::Unlink { .. }
+            | Op::Rmdir { .. }
+            | Op::Rename(_)
+            | Op::SetAttr { .. }
+            | Op::Accessed { .. }
+            | Op::Truncate { .. }
+            | Op::Punch { .. }
+            | Op::Clone(_)
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::Relocate(_)
+            | Op::Acquire { .. }
+            | Op::SetMd5 { .. }
+            | Op::Reserve(_)
+            | Op::LeaseInodes
+            | Op::LeaseStripes { .. }
+            | Op::CloseStripes { .. }
+            | Op::CloneAsOf { .. }
+            | Op::SetHeld(_)
+            | Op::Steps(_)
+            | Op::Redo(_)
+            | Op::Hold { .. }
+            | Op::Cancel
+            | Op::RedoAttrs(_)
+            | Op::CloneVersion { .. }
+            | Op::ReserveInodes { .. }
+            | Op::ReturnInodes
+            | Op::HoldAttrs { .. } => {}
         }
     }
 
@@ -325,15 +356,51 @@ impl Leadership {
 
 /// Returns true if a change may take several commands. Later changes must not overtake them.
 fn goes_in_parts(op: &Op) -> bool {
-    matches!(op, Op::Truncate { .. } | Op::Punch { .. })
+    op.discarded_range().is_some()
 }
 
 /// The files that a change creates and opens at once.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn opened_by(op: &Op) -> Vec<Ino> {
     let opened = |new: &Create| (new.open && new.kind == FileKind::Regular).then_some(new.ino);
     match op {
         Op::Create(create) => Vec::from_iter(opened(create)),
         Op::TmpFile(file) => vec![file.ino],
-        _ => op.deferred_ops().iter().filter_map(DeferredOp::made).filter_map(opened).collect(),
+        Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::Rename(_)
+        | Op::SetAttr { .. }
+        | Op::Accessed { .. }
+        | Op::Truncate { .. }
+        | Op::Punch { .. }
+        | Op::Clone(_)
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Commit(_)
+        | Op::Relocate(_)
+        | Op::Acquire { .. }
+        | Op::Release { .. }
+        | Op::SetMd5 { .. }
+        | Op::Reserve(_)
+        | Op::Lock(_)
+        | Op::LeaseInodes
+        | Op::LeaseStripes { .. }
+        | Op::CloseStripes { .. }
+        | Op::CloneAsOf { .. }
+        | Op::SetHeld(_)
+        | Op::Steps(_)
+        | Op::Redo(_)
+        | Op::Hold { .. }
+        | Op::Cancel
+        | Op::RedoAttrs(_)
+        | Op::CloneVersion { .. }
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
+        | Op::ReserveInodes { .. }
+        | Op::ReturnInodes
+        | Op::HoldAttrs { .. } => {
+            op.deferred_ops().iter().filter_map(DeferredOp::made).filter_map(opened).collect()
+        }
     }
 }

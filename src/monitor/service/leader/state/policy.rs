@@ -155,6 +155,7 @@ impl Restriction {
 }
 
 /// Returns true if the operation releases something, or saves changes under the session's grants.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub(crate) fn finishes_with_grant(
     session: SessionId,
     op: &Op,
@@ -169,8 +170,39 @@ pub(crate) fn finishes_with_grant(
             let mut held = commit.pieces.iter().map(|piece| holds(piece.piece.ino));
             held.find(|held| !matches!(held, Ok(false))).unwrap_or(Ok(false))
         }
-        // These have no effect without the grant or the lock.
-        _ => Ok(op.gives_back()),
+        // An operation that gives something back has no effect without the grant or the lock.
+        Op::Create(_)
+        | Op::TmpFile(_)
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::Rename(_)
+        | Op::SetAttr { .. }
+        | Op::Accessed { .. }
+        | Op::Clone(_)
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Relocate(_)
+        | Op::Release { .. }
+        | Op::SetMd5 { .. }
+        | Op::Reserve(_)
+        | Op::Lock(_)
+        | Op::LeaseInodes
+        | Op::LeaseStripes { .. }
+        | Op::CloseStripes { .. }
+        | Op::CloneAsOf { .. }
+        | Op::SetHeld(_)
+        | Op::Steps(_)
+        | Op::Redo(_)
+        | Op::Hold { .. }
+        | Op::Cancel
+        | Op::RedoAttrs(_)
+        | Op::CloneVersion { .. }
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
+        | Op::ReserveInodes { .. }
+        | Op::ReturnInodes
+        | Op::HoldAttrs { .. } => Ok(op.gives_back()),
     }
 }
 
@@ -199,32 +231,89 @@ pub(crate) fn serves_grant(
 }
 
 /// Returns true if an operation is visible to other clients, or keeps them from writing.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub(crate) fn changes(op: &Op) -> bool {
-    if let Op::Lock(lock) = op {
-        return lock.request.mode == Some(LockMode::Exclusive);
-    }
-    !matches!(
-        op,
+    match op {
+        Op::Lock(lock) => lock.request.mode == Some(LockMode::Exclusive),
         Op::Acquire { .. }
-            | Op::Release { .. }
-            | Op::ReturnLocks { .. }
-            | Op::SetMd5 { .. }
-            | Op::Reserve(_)
-            | Op::ReturnInodes
-            | Op::LeaseInodes
-            | Op::LeaseStripes { .. }
-            | Op::Cancel
-            | Op::CloseStripes { .. }
-    )
+        | Op::Release { .. }
+        | Op::ReturnLocks { .. }
+        | Op::SetMd5 { .. }
+        | Op::Reserve(_)
+        | Op::ReturnInodes
+        | Op::LeaseInodes
+        | Op::LeaseStripes { .. }
+        | Op::Cancel
+        | Op::CloseStripes { .. } => false,
+        Op::Create(_)
+        | Op::TmpFile(_)
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::Rename(_)
+        | Op::SetAttr { .. }
+        | Op::Accessed { .. }
+        | Op::Truncate { .. }
+        | Op::Punch { .. }
+        | Op::Clone(_)
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Commit(_)
+        | Op::Relocate(_)
+        | Op::CloneAsOf { .. }
+        | Op::SetHeld(_)
+        | Op::Steps(_)
+        | Op::Redo(_)
+        | Op::Hold { .. }
+        | Op::RedoAttrs(_)
+        | Op::CloneVersion { .. }
+        | Op::HoldLocks { .. }
+        | Op::ReserveInodes { .. }
+        | Op::HoldAttrs { .. } => true,
+    }
 }
 
 /// Returns the existing inodes that an operation names.
+#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn named_by_op(op: &Op) -> Vec<Ino> {
     let mut named = grants::directories(op);
     match op {
         Op::Create(_) | Op::Redo(DeferredOp::Make { .. }) => {}
         Op::TmpFile(file) => named.push(file.parent),
-        _ => named.extend(grants::subjects(op)),
+        Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::Rename(_)
+        | Op::SetAttr { .. }
+        | Op::Accessed { .. }
+        | Op::Truncate { .. }
+        | Op::Punch { .. }
+        | Op::Clone(_)
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Commit(_)
+        | Op::Relocate(_)
+        | Op::Acquire { .. }
+        | Op::Release { .. }
+        | Op::SetMd5 { .. }
+        | Op::Reserve(_)
+        | Op::Lock(_)
+        | Op::LeaseInodes
+        | Op::LeaseStripes { .. }
+        | Op::CloseStripes { .. }
+        | Op::CloneAsOf { .. }
+        | Op::SetHeld(_)
+        | Op::Steps(_)
+        | Op::Redo(_)
+        | Op::Hold { .. }
+        | Op::Cancel
+        | Op::RedoAttrs(_)
+        | Op::CloneVersion { .. }
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
+        | Op::ReserveInodes { .. }
+        | Op::ReturnInodes
+        | Op::HoldAttrs { .. } => named.extend(grants::subjects(op)),
     }
     named
 }

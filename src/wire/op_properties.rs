@@ -1,0 +1,371 @@
+//! The properties of each [`Op`] that both clients and monitors need.
+//!
+//! Every `match` that classifies operations, here or elsewhere, names all variants. The compiler
+//! then lists the decisions that a new operation needs. With a wildcard, that operation would
+//! silently count as level 1, and be sent with plaintext names and unmapped IDs.
+
+#![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
+use std::ops::Range;
+
+use super::deferred_ops::DeferredOp;
+use super::locks::SetLock;
+use super::mutations::{Create, Op, Rename, RenameMode};
+use crate::types::level::{
+    ALL_DEFER_LEVEL, CANCEL_LEVEL, CLONE_VERSION_LEVEL, LOCK_DELEGATIONS_LEVEL, REDO_ATTRS_LEVEL,
+    WHITEOUT_LEVEL,
+};
+use crate::types::{Ino, LockRequest};
+
+impl Op {
+    /// Returns the lowest level that supports this operation.
+    pub fn since(&self) -> u32 {
+        match self {
+            Self::CloneAsOf { .. }
+            | Self::SetHeld(_)
+            | Self::Steps(_)
+            | Self::Redo(_)
+            | Self::Hold { .. } => 3,
+            Self::Create(create) if create.holds_directory() => 3,
+            Self::Rename(Rename { mode: RenameMode::Whiteout(_), .. }) => WHITEOUT_LEVEL,
+            Self::Cancel => CANCEL_LEVEL,
+            Self::RedoAttrs(_) => REDO_ATTRS_LEVEL,
+            Self::CloneVersion { .. } => CLONE_VERSION_LEVEL,
+            Self::HoldLocks { .. } | Self::ReturnLocks { .. } => LOCK_DELEGATIONS_LEVEL,
+            Self::ReserveInodes { .. } | Self::ReturnInodes | Self::HoldAttrs { .. } => {
+                ALL_DEFER_LEVEL
+            }
+            Self::Create(_)
+            | Self::TmpFile(_)
+            | Self::Link { .. }
+            | Self::Unlink { .. }
+            | Self::Rmdir { .. }
+            | Self::Rename(_)
+            | Self::SetAttr { .. }
+            | Self::Accessed { .. }
+            | Self::Truncate { .. }
+            | Self::Punch { .. }
+            | Self::Clone(_)
+            | Self::SetXattr { .. }
+            | Self::RemoveXattr { .. }
+            | Self::Commit(_)
+            | Self::Relocate(_)
+            | Self::Acquire { .. }
+            | Self::Release { .. }
+            | Self::SetMd5 { .. }
+            | Self::Reserve(_)
+            | Self::Lock(_)
+            | Self::LeaseInodes
+            | Self::LeaseStripes { .. }
+            | Self::CloseStripes { .. } => 1,
+        }
+    }
+
+    /// Returns the names that this operation creates, removes or replaces, each with its directory.
+    /// The names in deferred operations are not included.
+    pub(crate) fn names(&self) -> Vec<(Ino, &[u8])> {
+        match self {
+            Self::Create(Create { parent, name, .. })
+            | Self::Link { parent, name, .. }
+            | Self::Unlink { parent, name }
+            | Self::Rmdir { parent, name } => vec![(*parent, name)],
+            Self::Rename(Rename { parent, name, new_parent, new_name, .. }) => {
+                vec![(*parent, name), (*new_parent, new_name)]
+            }
+            Self::TmpFile(_)
+            | Self::SetAttr { .. }
+            | Self::Accessed { .. }
+            | Self::Truncate { .. }
+            | Self::Punch { .. }
+            | Self::Clone(_)
+            | Self::SetXattr { .. }
+            | Self::RemoveXattr { .. }
+            | Self::Commit(_)
+            | Self::Relocate(_)
+            | Self::Acquire { .. }
+            | Self::Release { .. }
+            | Self::SetMd5 { .. }
+            | Self::Reserve(_)
+            | Self::Lock(_)
+            | Self::LeaseInodes
+            | Self::LeaseStripes { .. }
+            | Self::CloseStripes { .. }
+            | Self::CloneAsOf { .. }
+            | Self::SetHeld(_)
+            | Self::Steps(_)
+            | Self::Redo(_)
+            | Self::Hold { .. }
+            | Self::Cancel
+            | Self::RedoAttrs(_)
+            | Self::CloneVersion { .. }
+            | Self::HoldLocks { .. }
+            | Self::ReturnLocks { .. }
+            | Self::ReserveInodes { .. }
+            | Self::ReturnInodes
+            | Self::HoldAttrs { .. } => Vec::new(),
+        }
+    }
+
+    /// Returns true if this operation removes or renames a directory entry. Deferred operations do
+    /// not count.
+    pub(crate) fn removes_name(&self) -> bool {
+        match self {
+            Self::Unlink { .. } | Self::Rmdir { .. } | Self::Rename(_) => true,
+            Self::Create(_)
+            | Self::TmpFile(_)
+            | Self::Link { .. }
+            | Self::SetAttr { .. }
+            | Self::Accessed { .. }
+            | Self::Truncate { .. }
+            | Self::Punch { .. }
+            | Self::Clone(_)
+            | Self::SetXattr { .. }
+            | Self::RemoveXattr { .. }
+            | Self::Commit(_)
+            | Self::Relocate(_)
+            | Self::Acquire { .. }
+            | Self::Release { .. }
+            | Self::SetMd5 { .. }
+            | Self::Reserve(_)
+            | Self::Lock(_)
+            | Self::LeaseInodes
+            | Self::LeaseStripes { .. }
+            | Self::CloseStripes { .. }
+            | Self::CloneAsOf { .. }
+            | Self::SetHeld(_)
+            | Self::Steps(_)
+            | Self::Redo(_)
+            | Self::Hold { .. }
+            | Self::Cancel
+            | Self::RedoAttrs(_)
+            | Self::CloneVersion { .. }
+            | Self::HoldLocks { .. }
+            | Self::ReturnLocks { .. }
+            | Self::ReserveInodes { .. }
+            | Self::ReturnInodes
+            | Self::HoldAttrs { .. } => false,
+        }
+    }
+
+    /// Returns the bytes of its file that a truncation or a hole punch discards.
+    pub(crate) fn discarded_range(&self) -> Option<Range<u64>> {
+        match *self {
+            Self::Truncate { size, .. } => Some(size..u64::MAX),
+            Self::Punch { offset, length, .. } => Some(offset..offset.saturating_add(length)),
+            Self::Create(_)
+            | Self::TmpFile(_)
+            | Self::Link { .. }
+            | Self::Unlink { .. }
+            | Self::Rmdir { .. }
+            | Self::Rename(_)
+            | Self::SetAttr { .. }
+            | Self::Accessed { .. }
+            | Self::Clone(_)
+            | Self::SetXattr { .. }
+            | Self::RemoveXattr { .. }
+            | Self::Commit(_)
+            | Self::Relocate(_)
+            | Self::Acquire { .. }
+            | Self::Release { .. }
+            | Self::SetMd5 { .. }
+            | Self::Reserve(_)
+            | Self::Lock(_)
+            | Self::LeaseInodes
+            | Self::LeaseStripes { .. }
+            | Self::CloseStripes { .. }
+            | Self::CloneAsOf { .. }
+            | Self::SetHeld(_)
+            | Self::Steps(_)
+            | Self::Redo(_)
+            | Self::Hold { .. }
+            | Self::Cancel
+            | Self::RedoAttrs(_)
+            | Self::CloneVersion { .. }
+            | Self::HoldLocks { .. }
+            | Self::ReturnLocks { .. }
+            | Self::ReserveInodes { .. }
+            | Self::ReturnInodes
+            | Self::HoldAttrs { .. } => None,
+        }
+    }
+
+    /// Returns the existing directory whose delegation this operation requests.
+    pub(crate) fn wanted_directory(&self) -> Option<Ino> {
+        match *self {
+            Self::Hold { dir } | Self::HoldAttrs { dir } => Some(dir),
+            Self::Create(_)
+            | Self::TmpFile(_)
+            | Self::Link { .. }
+            | Self::Unlink { .. }
+            | Self::Rmdir { .. }
+            | Self::Rename(_)
+            | Self::SetAttr { .. }
+            | Self::Accessed { .. }
+            | Self::Truncate { .. }
+            | Self::Punch { .. }
+            | Self::Clone(_)
+            | Self::SetXattr { .. }
+            | Self::RemoveXattr { .. }
+            | Self::Commit(_)
+            | Self::Relocate(_)
+            | Self::Acquire { .. }
+            | Self::Release { .. }
+            | Self::SetMd5 { .. }
+            | Self::Reserve(_)
+            | Self::Lock(_)
+            | Self::LeaseInodes
+            | Self::LeaseStripes { .. }
+            | Self::CloseStripes { .. }
+            | Self::CloneAsOf { .. }
+            | Self::SetHeld(_)
+            | Self::Steps(_)
+            | Self::Redo(_)
+            | Self::Cancel
+            | Self::RedoAttrs(_)
+            | Self::CloneVersion { .. }
+            | Self::HoldLocks { .. }
+            | Self::ReturnLocks { .. }
+            | Self::ReserveInodes { .. }
+            | Self::ReturnInodes => None,
+        }
+    }
+
+    /// Returns the request if this operation takes a lock, as opposed to releasing one.
+    pub(crate) fn new_lock(&self) -> Option<&LockRequest> {
+        let Self::Lock(SetLock { request, .. }) = self else { return None };
+        request.mode.map(|_| request)
+    }
+
+    /// Returns the files to which a commit or a clone gives new content.
+    pub(crate) fn written(&self) -> Vec<Ino> {
+        match self {
+            Self::Commit(commit) => commit.pieces.iter().map(|piece| piece.piece.ino).collect(),
+            Self::Clone(range)
+            | Self::CloneAsOf { range, .. }
+            | Self::CloneVersion { range, .. } => vec![range.to],
+            Self::Create(_)
+            | Self::TmpFile(_)
+            | Self::Link { .. }
+            | Self::Unlink { .. }
+            | Self::Rmdir { .. }
+            | Self::Rename(_)
+            | Self::SetAttr { .. }
+            | Self::Accessed { .. }
+            | Self::Truncate { .. }
+            | Self::Punch { .. }
+            | Self::SetXattr { .. }
+            | Self::RemoveXattr { .. }
+            | Self::Relocate(_)
+            | Self::Acquire { .. }
+            | Self::Release { .. }
+            | Self::SetMd5 { .. }
+            | Self::Reserve(_)
+            | Self::Lock(_)
+            | Self::LeaseInodes
+            | Self::LeaseStripes { .. }
+            | Self::CloseStripes { .. }
+            | Self::SetHeld(_)
+            | Self::Steps(_)
+            | Self::Redo(_)
+            | Self::Hold { .. }
+            | Self::Cancel
+            | Self::RedoAttrs(_)
+            | Self::HoldLocks { .. }
+            | Self::ReturnLocks { .. }
+            | Self::ReserveInodes { .. }
+            | Self::ReturnInodes
+            | Self::HoldAttrs { .. } => Vec::new(),
+        }
+    }
+
+    /// Returns the deferred operations that this operation carries.
+    pub fn deferred_ops(&self) -> &[DeferredOp] {
+        match self {
+            Self::Steps(ops) => ops,
+            Self::Redo(op) => std::slice::from_ref(op),
+            Self::Create(_)
+            | Self::TmpFile(_)
+            | Self::Link { .. }
+            | Self::Unlink { .. }
+            | Self::Rmdir { .. }
+            | Self::Rename(_)
+            | Self::SetAttr { .. }
+            | Self::Accessed { .. }
+            | Self::Truncate { .. }
+            | Self::Punch { .. }
+            | Self::Clone(_)
+            | Self::SetXattr { .. }
+            | Self::RemoveXattr { .. }
+            | Self::Commit(_)
+            | Self::Relocate(_)
+            | Self::Acquire { .. }
+            | Self::Release { .. }
+            | Self::SetMd5 { .. }
+            | Self::Reserve(_)
+            | Self::Lock(_)
+            | Self::LeaseInodes
+            | Self::LeaseStripes { .. }
+            | Self::CloseStripes { .. }
+            | Self::CloneAsOf { .. }
+            | Self::SetHeld(_)
+            | Self::Hold { .. }
+            | Self::Cancel
+            | Self::RedoAttrs(_)
+            | Self::CloneVersion { .. }
+            | Self::HoldLocks { .. }
+            | Self::ReturnLocks { .. }
+            | Self::ReserveInodes { .. }
+            | Self::ReturnInodes
+            | Self::HoldAttrs { .. } => &[],
+        }
+    }
+
+    /// The name under which [`Self::deferred_ops`] was released.
+    #[doc(hidden)]
+    pub fn steps(&self) -> &[DeferredOp] {
+        self.deferred_ops()
+    }
+
+    /// Returns true if the operation releases something that other sessions may be waiting for.
+    /// Such an operation needs no other session's permission.
+    pub fn gives_back(&self) -> bool {
+        match self {
+            Self::Release { .. }
+            | Self::Commit(_)
+            | Self::SetHeld(_)
+            | Self::Steps(_)
+            | Self::ReturnLocks { .. }
+            | Self::ReturnInodes
+            | Self::Cancel => true,
+            Self::Lock(lock) => lock.request.mode.is_none(),
+            Self::Create(_)
+            | Self::TmpFile(_)
+            | Self::Link { .. }
+            | Self::Unlink { .. }
+            | Self::Rmdir { .. }
+            | Self::Rename(_)
+            | Self::SetAttr { .. }
+            | Self::Accessed { .. }
+            | Self::Truncate { .. }
+            | Self::Punch { .. }
+            | Self::Clone(_)
+            | Self::SetXattr { .. }
+            | Self::RemoveXattr { .. }
+            | Self::Relocate(_)
+            | Self::Acquire { .. }
+            | Self::SetMd5 { .. }
+            | Self::Reserve(_)
+            | Self::LeaseInodes
+            | Self::LeaseStripes { .. }
+            | Self::CloseStripes { .. }
+            | Self::CloneAsOf { .. }
+            | Self::Redo(_)
+            | Self::Hold { .. }
+            | Self::RedoAttrs(_)
+            | Self::CloneVersion { .. }
+            | Self::HoldLocks { .. }
+            | Self::ReserveInodes { .. }
+            | Self::HoldAttrs { .. } => false,
+        }
+    }
+}
