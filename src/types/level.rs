@@ -96,7 +96,7 @@ pub(crate) const DRIVE_LEVEL: u32 = 6;
 pub(crate) const PING_LEVEL: u32 = 6;
 /// The leader lists the files and snapshots that have data in given stripes.
 pub(crate) const HOLDERS_LEVEL: u32 = 6;
-/// A request for maintenance leaves a draining server draining.
+/// A server can be draining and in maintenance at the same time.
 pub(crate) const LASTING_DRAIN_LEVEL: u32 = 6;
 /// A restricted mount keeps its subtree when that directory is renamed.
 pub(crate) const SUBTREE_LEVEL: u32 = 6;

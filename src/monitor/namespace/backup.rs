@@ -155,7 +155,7 @@ mod tests {
         let families = keys::TAGS.iter().copied().chain(["meta/"]);
         let left_out = families.filter(|tag| !is_backed_up(tag.as_bytes(), RECOVERY_LEVEL));
         // Before you add a family of keys, decide whether it may be stored on servers.
-        assert_eq!(keys::TAGS.len(), 52);
+        assert_eq!(keys::TAGS.len(), 53);
         assert_eq!(Vec::from_iter(left_out), ["E/ca", "E/terms/", "E/token/", "Q/"]);
     }
 

@@ -55,6 +55,7 @@
 //! YD/ server:8                Described  a server's own description
 //! YE/ number:8                EventRecord   the latest events
 //! YM/ server:8                DriveRecord   the model and serial number of a server's drive
+//! YS/ server:8                AnnouncedStop a draining server that is also in maintenance
 //! Z/ stripe:8 i:1             Move       a shard that is being moved to another server
 //! meta/cluster                Cluster
 //! meta/events                 Counter    the latest event
@@ -75,12 +76,13 @@ use md5::{Digest, Md5};
 use smallvec::SmallVec;
 
 use super::records::{
-    Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard,
-    Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord, Evicted, Goodbye, Grant,
-    Guard, History, HoldRecord, Holding, Inode, InodeReservation, LinkName, LockDelegation, Locks,
-    MachineRecord, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection,
-    Range, Receipt, Record, Recovery, Reference, Reservation, Server, Session, SessionSubtree,
-    Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
+    AnnouncedStop, Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter,
+    Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord, Evicted,
+    Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode, InodeReservation, LinkName,
+    LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan,
+    Piece, Protection, Range, Receipt, Record, Recovery, Reference, Reservation, Server, Session,
+    SessionSubtree, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume,
+    VolumeHome, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -329,6 +331,7 @@ keyed! {
     Described "YD/" -> ServerId = |f| f.u64().map(ServerId);
     EventRecord "YE/" -> u64 = |f| f.u64();
     DriveRecord "YM/" -> ServerId = |f| f.u64().map(ServerId);
+    AnnouncedStop "YS/" -> ServerId = |f| f.u64().map(ServerId);
 }
 
 /// The key prefixes of the small tables, which have at most a few records per member, session or
@@ -699,6 +702,10 @@ pub(super) fn xattrs(ino: Ino) -> Span<Xattr> {
 }
 
 pub(super) fn server(server: ServerId) -> Key<Server> {
+    key(&[&be(server.0)])
+}
+
+pub(super) fn announced_stop(server: ServerId) -> Key<AnnouncedStop> {
     key(&[&be(server.0)])
 }
 

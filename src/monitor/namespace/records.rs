@@ -519,6 +519,12 @@ records! {
         drive: Drive,
     }
 
+    /// `YS`: a draining server is also in maintenance, which its one duty cannot say. Level 6.
+    AnnouncedStop {
+        /// When it was written.
+        birth: OpSeq,
+    }
+
     /// `meta/recovery`: the recovery from which this group of monitors comes. Level 4.
     Recovery {
         signed: SignedNotice,

@@ -9,14 +9,14 @@ use super::keys;
 use super::level;
 use super::machines;
 use super::query;
-use super::records::{Described, DriveRecord, Goodbye, Move, Server};
+use super::records::{AnnouncedStop, Described, DriveRecord, Goodbye, Move, Server};
 use super::recovery;
 use super::stripes;
 use super::trust;
 use super::txn::{Txn, exists, get, scan, take};
 use crate::crypto::Role;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::LENDING_LEVEL;
+use crate::types::level::{LASTING_DRAIN_LEVEL, LENDING_LEVEL};
 use crate::types::{
     Epoch, OpSeq, ServerChanges, ServerDuty, ServerId, StorageClass, StripeId, StripeRecord,
     TicketKey, Weight, limits,
@@ -82,6 +82,9 @@ pub(super) fn register(
 }
 
 /// Applies an administrator's changes to a server's duty, weight or class.
+///
+/// From level 6 on, a drain and maintenance do not replace each other. The server then has both,
+/// until a request for any other duty than maintenance ends its maintenance.
 pub(super) fn set(
     txn: &mut Txn<'_>,
     at: At,
@@ -89,11 +92,31 @@ pub(super) fn set(
     changes: ServerChanges,
 ) -> Result<Outcome, StoreError> {
     let Some((id, server)) = find(txn, name)? else { return Ok(unknown(name)) };
-    let duty = changes.duty.unwrap_or(server.duty);
+    let duty = match (server.duty, changes.duty) {
+        (ServerDuty::Drain, Some(ServerDuty::Maintenance))
+        | (ServerDuty::Maintenance, Some(ServerDuty::Drain))
+            if query::level(txn)? >= LASTING_DRAIN_LEVEL =>
+        {
+            txn.put(&keys::announced_stop(id), &AnnouncedStop { birth: at.op });
+            ServerDuty::Drain
+        }
+        (_, Some(new)) => {
+            forget_announced_stop(txn, id)?;
+            new
+        }
+        (old, None) => old,
+    };
     let weight = changes.weight.unwrap_or(server.weight).min(Weight::MAX);
     let class = changes.class.unwrap_or(server.class);
     txn.put(&keys::server(id), &Server { duty, weight, class, birth: at.op, ..server });
     Ok(Outcome::Done)
+}
+
+fn forget_announced_stop(txn: &mut Txn<'_>, id: ServerId) -> Result<(), StoreError> {
+    if exists(txn, &keys::announced_stop(id))? {
+        txn.delete(&keys::announced_stop(id));
+    }
+    Ok(())
 }
 
 /// Records a server's description of itself.
@@ -188,6 +211,7 @@ pub(super) fn remove(txn: &mut Txn<'_>, at: At, name: &str) -> Result<Outcome, S
         txn.delete(&keys::drive(id));
     }
     forget_goodbye(txn, id)?;
+    forget_announced_stop(txn, id)?;
     trust::revoke(txn, at, Role::Server, name)?;
     Ok(Outcome::Done)
 }

@@ -21,7 +21,7 @@ pub(crate) struct Assigned {
 }
 
 /// Assigns a duty to the servers in `names`. `name` is the name that the user typed.
-/// Maintenance does not replace a drain.
+/// A drain and maintenance do not replace each other.
 pub(crate) async fn assign(
     admin: &Admin,
     name: &str,
@@ -34,17 +34,23 @@ pub(crate) async fn assign(
         ServerDuty::Serve | ServerDuty::Maintenance => Forecast::default(),
     };
     refuse_if_needed(admin, name, names, changes).await?;
-    let servers = admin.status().await?.servers;
-    let keeps_draining = |name: &String| {
-        duty == ServerDuty::Maintenance
-            && servers.iter().any(|it| it.name == *name && it.duty == ServerDuty::Drain)
+    let Fleet { status, reason_keys, .. } = Fleet::of(admin).await?;
+    let servers = || status.servers.iter().filter(|it| names.contains(&it.name));
+    if admin.level() < LASTING_DRAIN_LEVEL {
+        servers().try_for_each(|server| refuse_second_duty(server, duty))?;
+    }
+    let draining =
+        |name: &str| servers().find(|it| it.name == name && it.duty == ServerDuty::Drain);
+    let has_both_duties = |name: &str| {
+        may_stop(&reason_keys, name) && draining(name).is_some_and(|it| it.state == ServerState::Up)
     };
+    // Repeating the drain would end the maintenance, and so would undoing a repeated maintenance.
     let mut sent = names.to_vec();
-    sent.retain(|name| admin.level() >= LASTING_DRAIN_LEVEL || !keeps_draining(name));
+    sent.retain(|name| duty == ServerDuty::Serve || !has_both_duties(name));
     set_all(admin, &sent, changes).await?;
     let sentence = |name: &String| match duty {
-        _ if keeps_draining(name) => format!(
-            "{name} may be stopped, and is still being drained; stop no other machine until it is back"
+        ServerDuty::Maintenance if draining(name).is_some() => format!(
+            "{name} may be stopped, and is still being drained; afterwards: okapifs server maintenance {name} --end"
         ),
         ServerDuty::Serve => format!("{name} accepts new data again"),
         ServerDuty::Drain => {
@@ -61,6 +67,26 @@ pub(crate) async fn assign(
     Ok(Assigned { sentences: names.iter().map(sentence).collect(), notes, warning })
 }
 
+/// Below level 6, the monitors store only one duty. A second one would cancel a drain, or make the
+/// safety checks count on a server that may stop at any moment.
+fn refuse_second_duty(server: &ServerStatus, duty: ServerDuty) -> anyhow::Result<()> {
+    let name = &server.name;
+    match (server.duty, duty) {
+        (ServerDuty::Drain, ServerDuty::Maintenance) => bail!(
+            "{name} is being drained, and cannot also be in maintenance until the whole cluster is upgraded: run `okapifs server drain {name} --undo` first, and drain it again after the maintenance"
+        ),
+        (ServerDuty::Maintenance, ServerDuty::Drain) if server.state == ServerState::Up => bail!(
+            "{name} is in maintenance, and cannot also be drained until the whole cluster is upgraded: run `okapifs server maintenance {name} --end` first"
+        ),
+        _ => Ok(()),
+    }
+}
+
+/// Returns true if the status warns that this server is in maintenance.
+fn may_stop(reason_keys: &BTreeSet<String>, name: &str) -> bool {
+    reason_keys.contains(&reason_key(Health::Warn, SERVER_MAINTENANCE, name))
+}
+
 /// Ends a drain or maintenance. Servers that have the other of these duties keep it.
 pub(crate) async fn end(
     admin: &Admin,
@@ -69,16 +95,15 @@ pub(crate) async fn end(
 ) -> anyhow::Result<Assigned> {
     let (mut serving, mut draining, mut sentences) = (Vec::new(), Vec::new(), Vec::new());
     let Fleet { status, reason_keys, .. } = Fleet::of(admin).await?;
-    let may_stop =
-        |name: &str| reason_keys.contains(&reason_key(Health::Warn, SERVER_MAINTENANCE, name));
     let servers = status.servers.into_iter();
     for ServerStatus { name, duty, state, .. } in servers.filter(|it| names.contains(&it.name)) {
+        let may_stop = may_stop(&reason_keys, &name);
         sentences.push(match duty {
             ServerDuty::Drain if ended != duty => {
-                draining.extend((state == ServerState::Up || may_stop(&name)).then(|| name.clone()));
+                draining.extend((state == ServerState::Up || may_stop).then(|| name.clone()));
                 format!("{name} is still being drained; to cancel that: okapifs server drain {name} --undo")
             }
-            ServerDuty::Drain if may_stop(&name) => bail!(
+            ServerDuty::Drain if may_stop => bail!(
                 "{name} is also in maintenance: end that first (okapifs server maintenance {name} --end)"
             ),
             ServerDuty::Maintenance if ended != duty => {
@@ -91,7 +116,7 @@ pub(crate) async fn end(
         });
     }
     set_all(admin, &serving, only(ServerDuty::Serve)).await?;
-    // Repeating the drain tells the leader that these servers will no longer be stopped.
+    // Repeating the drain ends the maintenance of these servers.
     set_all(admin, &draining, only(ServerDuty::Drain)).await?;
     Ok(Assigned { sentences, ..Assigned::default() })
 }

@@ -36,6 +36,11 @@ pub(crate) fn servers(read: &dyn Read) -> Result<Vec<(ServerId, Server)>, StoreE
     table(read)
 }
 
+/// Returns true if a draining server is also in maintenance.
+pub(crate) fn is_stop_announced(read: &dyn Read, id: ServerId) -> Result<bool, StoreError> {
+    exists(read, &keys::announced_stop(id))
+}
+
 /// Returns the drives of the servers that have named one.
 pub(crate) fn drives(read: &dyn Read) -> Result<Vec<(ServerId, Drive)>, StoreError> {
     Ok(table::<DriveRecord>(read)?.into_iter().map(|(id, one)| (id, one.drive)).collect())

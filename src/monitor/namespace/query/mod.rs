@@ -58,8 +58,8 @@ pub(crate) use super::sweep::to_sweep;
 pub use cluster::doomed;
 pub(crate) use cluster::{
     cluster, description, descriptions, drive, drives, events, evicted, evicted_mounts, goodbye,
-    is_orphan, is_quick_to_free, monitors, old_replies, op_seq, orphans, server, servers, session,
-    sessions,
+    is_orphan, is_quick_to_free, is_stop_announced, monitors, old_replies, op_seq, orphans, server,
+    servers, session, sessions,
 };
 pub(crate) use compaction::{
     Budget, ChangedStripes, Costs, Scope, Trade, find_compaction_in, lowers_parity,

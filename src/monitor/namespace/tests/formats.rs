@@ -3,12 +3,13 @@
 use crate::monitor::founding::Founding;
 use crate::monitor::namespace::command::Command;
 use crate::monitor::namespace::records::{
-    Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard,
-    Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord, Evicted, Goodbye, Grant,
-    Guard, History, HoldRecord, Holding, Inode, InodeReservation, LinkName, LockDelegation, Locks,
-    MachineRecord, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection,
-    Range, Receipt, Recovery, Reference, Reservation, Server, Session, SessionSubtree, Shard,
-    SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
+    AnnouncedStop, Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter,
+    Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord, Evicted,
+    Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode, InodeReservation, LinkName,
+    LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan,
+    Piece, Protection, Range, Receipt, Recovery, Reference, Reservation, Server, Session,
+    SessionSubtree, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume,
+    VolumeHome, Xattr,
 };
 use crate::wire::formats::{check, formats};
 
@@ -17,6 +18,7 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
     let found = formats![
         Command,
         Founding,
+        AnnouncedStop,
         Authority,
         Claim,
         ClaimSnapshot,

@@ -1,8 +1,11 @@
 //! Commands change only the servers and the duties that the administrator means.
 
+use anyhow::ensure;
+
 use super::files::Files;
 use super::{MIB, server, wait_for_status, wait_until_all_vote};
-use crate::sim::checks::wait_until_healthy;
+use crate::sim::checker::Checker;
+use crate::sim::checks::{eventually, wait_until_healthy};
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
@@ -18,39 +21,77 @@ async fn duty_of(cluster: &Cluster, name: &str) -> ServerDuty {
     server(&cluster.admin.status().await.unwrap(), name).unwrap().duty
 }
 
+/// Returns true if `server-2` must not stop. It first waits until all servers are up and have
+/// listed their shards, so that only another server's maintenance can be the reason.
+async fn is_second_needed(cluster: &Cluster) -> bool {
+    let admin = &cluster.admin;
+    eventually(Checker::Liveness, async || {
+        let status = admin.status().await?;
+        ensure!(status.servers.iter().all(|it| it.state == ServerState::Up), "a server is down");
+        let unsure = admin.losses(&[]).await?.unsure;
+        ensure!(unsure.is_empty(), "{unsure:?} have not reported");
+        Ok(())
+    })
+    .await;
+    admin.losses(&["server-2".to_owned()]).await.unwrap().unreadable > 0
+}
+
 #[test]
 fn maintenance_leaves_a_server_draining_and_counts_it_as_stopped() {
-    for held_level in [None, Some(5)] {
-        scenario(Shape { held_level, ..SHAPE }, async move |cluster| {
-            Files::on(cluster, 1).fill("file", 4 * MIB).await;
-            wait_until_healthy(cluster).await;
-            let (admin, both) = (&cluster.admin, ["server-1", "server-2"].map(str::to_owned));
-            let (first, second) = both.split_at(1);
-            duties::assign(admin, "first", first, Drain).await.unwrap();
-            let refusal = duties::assign(admin, "both", &both, Maintenance).await.err().unwrap();
-            assert!(refusal.to_string().contains("could not be read"), "{refusal}");
+    scenario(Shape { monitors: 3, ..SHAPE }, async |cluster| {
+        wait_until_all_vote(cluster).await;
+        Files::on(cluster, 1).fill("file", 4 * MIB).await;
+        wait_until_healthy(cluster).await;
+        let (admin, both) = (&cluster.admin, ["server-1", "server-2"].map(str::to_owned));
+        let first = &both[..1];
+        duties::assign(admin, "first", first, Drain).await.unwrap();
+        let refusal = duties::assign(admin, "both", &both, Maintenance).await.err().unwrap();
+        assert!(refusal.to_string().contains("could not be read"), "{refusal}");
 
-            let begun = duties::assign(admin, "first", first, Maintenance).await.unwrap();
-            assert_eq!(duty_of(cluster, "server-1").await, Drain);
-            assert!(held_level.is_some() || admin.losses(second).await.unwrap().unreadable > 0);
-            let ended = duties::end(admin, first, Maintenance).await.unwrap();
-            assert_eq!(duty_of(cluster, "server-1").await, Drain);
-            assert_eq!(admin.losses(second).await.unwrap().unreadable, 0);
-            assert!([begun, ended].iter().all(|told| told.sentences[0].contains("being drained")));
+        let begun = duties::assign(admin, "first", first, Maintenance).await.unwrap();
+        assert_eq!(duty_of(cluster, "server-1").await, Drain);
+        assert!(is_second_needed(cluster).await);
+        cluster.leader().restart().await;
+        assert!(is_second_needed(cluster).await, "the election has ended the maintenance");
+        cluster.host("server-1").restart().await;
+        assert!(is_second_needed(cluster).await, "the restart has ended the maintenance");
+        duties::assign(admin, "first", first, Drain).await.unwrap();
+        assert!(is_second_needed(cluster).await, "the second drain has ended the maintenance");
+        let ended = duties::end(admin, first, Maintenance).await.unwrap();
+        assert_eq!(duty_of(cluster, "server-1").await, Drain);
+        assert!(!is_second_needed(cluster).await);
+        assert!([begun, ended].iter().all(|told| told.sentences[0].contains("being drained")));
 
-            duties::end(admin, first, Drain).await.unwrap();
+        duties::end(admin, first, Drain).await.unwrap();
+        assert_eq!(duty_of(cluster, "server-1").await, Serve);
+        duties::assign(admin, "first", first, Maintenance).await.unwrap();
+        duties::end(admin, first, Drain).await.unwrap();
+        assert_eq!(duty_of(cluster, "server-1").await, Maintenance);
+
+        duties::assign(admin, "first", first, Drain).await.unwrap();
+        assert!(is_second_needed(cluster).await);
+        assert!(duties::end(admin, first, Drain).await.is_err());
+        duties::end(admin, first, Maintenance).await.unwrap();
+        duties::end(admin, first, Drain).await.unwrap();
+    });
+}
+
+#[test]
+fn a_drain_and_maintenance_exclude_each_other_at_level_5() {
+    scenario(Shape { held_level: Some(5), ..SHAPE }, async |cluster| {
+        wait_until_healthy(cluster).await;
+        let (admin, first) = (&cluster.admin, &["server-1".to_owned()]);
+        for (duty, other, advice) in [(Drain, Maintenance, "--undo"), (Maintenance, Drain, "--end")]
+        {
+            duties::assign(admin, "first", first, duty).await.unwrap();
+            let refusal = duties::assign(admin, "first", first, other).await.err().unwrap();
+            assert!(refusal.to_string().contains(advice), "{refusal}");
+            duties::end(admin, first, other).await.unwrap();
+            assert_eq!(duty_of(cluster, "server-1").await, duty);
+            duties::end(admin, first, duty).await.unwrap();
             assert_eq!(duty_of(cluster, "server-1").await, Serve);
-            duties::assign(admin, "first", first, Maintenance).await.unwrap();
-            duties::end(admin, first, Drain).await.unwrap();
-            assert_eq!(duty_of(cluster, "server-1").await, Maintenance);
-
-            duties::assign(admin, "first", first, Drain).await.unwrap();
-            assert!(admin.losses(second).await.unwrap().unreadable > 0);
-            assert!(duties::end(admin, first, Drain).await.is_err());
-            duties::end(admin, first, Maintenance).await.unwrap();
-            duties::end(admin, first, Drain).await.unwrap();
-        });
-    }
+        }
+    });
 }
 
 #[test]

@@ -201,15 +201,20 @@ impl Leadership {
         if let Some(why) = self.objection_to(origin, server, &name, changes).await? {
             return Err(Refusal::Malformed(why));
         }
-        let keeps_draining = changes.duty == Some(ServerDuty::Maintenance)
-            && self.state.lock().servers.is_draining(server);
-        let changes = ServerChanges { duty: changes.duty.filter(|_| !keeps_draining), ..changes };
         self.submit_about(action(changes)).await?;
+        self.note_changes(server, changes)
+    }
+
+    /// Updates the leader's view of a server after `changes` were applied to the replicated state.
+    fn note_changes(&self, server: ServerId, mut changes: ServerChanges) -> Result<(), Refusal> {
         let servers = &mut self.state.lock().servers;
-        servers.set(server, changes);
-        if keeps_draining {
-            servers.announce_stop(server);
+        let is_stop_announced = query::is_stop_announced(&*self.store, server)?;
+        if is_stop_announced && changes.duty == Some(ServerDuty::Maintenance) {
+            // The server keeps draining.
+            changes.duty = None;
         }
+        servers.set(server, changes);
+        servers.set_stop_announced(server, is_stop_announced);
         Ok(())
     }
 
@@ -222,9 +227,8 @@ impl Leadership {
         let changes = ServerChanges { duty: Some(ServerDuty::Drain), ..ServerChanges::default() };
         self.submit_about(Action::SetServer { name: record.name, changes }).await?;
         self.submit(Action::GiveUpServer { server, epoch: record.epoch }).await?;
-        let servers = &mut self.state.lock().servers;
-        servers.set(server, changes);
-        servers.revoked(server);
+        self.note_changes(server, changes)?;
+        self.state.lock().servers.revoked(server);
         Ok(())
     }
 

@@ -290,7 +290,7 @@ impl Leadership {
                 disk: String::new(),
                 is_presumed: presumed.contains(&id) || state.servers.awaits_first_verdict(id),
                 is_away,
-                is_stop_announced: state.servers.is_stop_announced(id),
+                is_stop_announced: query::is_stop_announced(&*self.store, id)?,
                 spares,
                 is_revoked,
             })

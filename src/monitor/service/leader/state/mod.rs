@@ -114,6 +114,7 @@ impl State {
         for (id, server) in query::servers(store)? {
             ticket_keys.insert(id, server.key);
             servers.known(id, &server, now);
+            servers.set_stop_announced(id, query::is_stop_announced(store, id)?);
             if let Some(time) = query::goodbye(store, id)? {
                 servers.said_goodbye(id, server.epoch, time);
             }

@@ -12,7 +12,6 @@ mod budgets;
 mod closed;
 mod copies;
 mod doubts;
-mod draining;
 pub(crate) mod full;
 mod grace;
 mod reboots;
@@ -165,7 +164,7 @@ struct Server {
     given_up: bool,
     /// True if its drain was ordered during its present absence.
     was_drained_while_absent: bool,
-    /// True if it is in maintenance during its drain, and has not registered since.
+    /// True if it is in maintenance during its drain (see [`records::AnnouncedStop`]).
     is_stop_announced: bool,
     /// Its free space for new data when that last caused a new version of the placement map.
     told_room: u64,
@@ -248,6 +247,7 @@ impl Servers {
             class: record.class,
             free_bytes: record.info.usage.room_bytes(),
         };
+        let is_stop_announced = self.servers.get(&id).is_some_and(|it| it.is_stop_announced);
         let pings = match self.servers.remove(&id) {
             Some(earlier) => earlier.pings.after_registration(),
             None if cause == Cause::NewLeader => Pings::inherited(),
@@ -261,7 +261,7 @@ impl Servers {
             told_room: record.info.usage.room_bytes(),
             given_up: record.given_up,
             was_drained_while_absent: false,
-            is_stop_announced: false,
+            is_stop_announced,
             heartbeat: now,
             inventory: Inventory::start(cause),
             advanced: None,
@@ -295,11 +295,17 @@ impl Servers {
             if let Some(new) = changes.duty {
                 let (drains, is_up) = (new == ServerDuty::Drain, *state == ServerState::Up);
                 server.was_drained_while_absent = drains && !is_up && !server.is_stop_announced;
-                server.is_stop_announced = drains && is_up && *duty == ServerDuty::Maintenance;
             }
             (*duty, *weight) = (changes.duty.unwrap_or(*duty), changes.weight.unwrap_or(*weight));
             *class = changes.class.unwrap_or(*class);
             self.revisions.bump(Outdated::Both);
+        }
+    }
+
+    /// Copies from the replicated state whether a draining server is also in maintenance.
+    pub(crate) fn set_stop_announced(&mut self, id: ServerId, is_announced: bool) {
+        if let Some(server) = self.servers.get_mut(&id) {
+            server.is_stop_announced = is_announced;
         }
     }
 
