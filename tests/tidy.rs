@@ -322,6 +322,22 @@ fn simulated_code_starts_tasks_and_threads_through_env() {
 }
 
 #[test]
+fn the_client_uses_only_locks_whose_order_is_checked() {
+    let mut problems = Vec::new();
+    for source in sources() {
+        let path = &source.path;
+        if source.layer() == Some("client") && path != "client/mutex.rs" {
+            let found = source.code().filter(|(_, line)| {
+                let names_lock = line.contains("Mutex") || line.contains("RwLock");
+                line.contains("parking_lot") || line.contains("std::sync") && names_lock
+            });
+            problems.extend(found.map(|(at, _)| format!("src/{path}:{at}: use client::mutex")));
+        }
+    }
+    none(problems);
+}
+
+#[test]
 fn one_file_knows_the_encoder() {
     let mut problems = Vec::new();
     for source in sources() {

@@ -10,7 +10,6 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::core::contact::Lease;
@@ -22,6 +21,7 @@ use super::core::page_lease::PageLease;
 use super::core::pin::Pin;
 use super::core::{BLOCK64, block_start, shared};
 use super::follower::Follower;
+use super::mutex::{Invariants, Mutex, rank};
 use super::session::Session;
 use super::write::core::buffer::WriteBuffer;
 use super::write::core::commit_queue::FreezeSeq;
@@ -37,7 +37,7 @@ use crate::wire::queries::MapSlice;
 pub(crate) struct File {
     pub(crate) ino: Ino,
     /// The file's mutable state.
-    pub(crate) state: Mutex<FileState>,
+    pub(crate) state: Mutex<FileState, { rank::FILE_STATE }, StateInvariants>,
     /// Notified after every state change that a task may be waiting for.
     pub(crate) changed: Notify,
     /// Held while changing the content, so that changes run one at a time and each sees the
@@ -168,16 +168,20 @@ impl Drop for Changing<'_> {
     }
 }
 
-impl FileState {
-    /// Checks, in debug builds, the rules that span several fields. Call this at the end of a
-    /// change to the file's handles, references or pin.
-    pub(crate) fn check_invariants(&self) {
-        debug_assert!(self.readers <= self.handles);
-        debug_assert!(self.is_used() || self.pin.generation().is_none(), "a pin has leaked");
-        debug_assert!(self.replayed.is_none_or(|(_, losses)| losses <= self.replay_losses));
-        debug_assert!(self.replay_losses <= self.failures.count(), "each loss is a failure");
-    }
+/// The rules that span several fields of a [`FileState`].
+#[derive(Debug, Default)]
+pub(crate) struct StateInvariants;
 
+impl Invariants<FileState> for StateInvariants {
+    fn check(state: &FileState) {
+        assert!(state.readers <= state.handles, "each reader is a handle");
+        assert!(state.is_used() || state.pin.generation().is_none(), "a pin has leaked");
+        assert!(state.replayed.is_none_or(|(_, losses)| losses <= state.replay_losses));
+        assert!(state.replay_losses <= state.failures.count(), "each loss is a failure");
+    }
+}
+
+impl FileState {
     /// Returns the file's volume. If the attributes are unknown, this is the root volume; the file
     /// then has no dirty data.
     pub(crate) fn volume(&self) -> VolumeId {
@@ -523,5 +527,17 @@ impl FrozenPart {
 
     pub(crate) fn ranges(&self) -> impl Iterator<Item = Range<u64>> {
         self.pieces.iter().map(|(start, bytes)| *start..start + bytes.len() as u64)
+    }
+}
+
+#[cfg(test)]
+#[cfg(debug_assertions)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic = "a pin has leaked"]
+    fn the_invariants_are_checked_when_the_guard_drops() {
+        File::new(Ino(1)).state.lock().pin.confirmed(1);
     }
 }

@@ -19,13 +19,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::core::extent_map::FileMap;
 use super::core::grant::Grant;
 use super::file::{File, FileState};
 use super::journal::requests;
+use super::mutex::Mutex;
 use super::session::{Session, unpack, wrong_reply};
 use super::write::core::replay::Replay;
 use super::write::flusher::Flusher;

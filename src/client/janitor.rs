@@ -19,7 +19,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::stream::{self, StreamExt};
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -27,6 +26,7 @@ use super::config::{Config, ConnectError};
 use super::connect::{Reached, close_dead_sessions, follow_placement, reach};
 use super::core::repack::{self, Load, Read};
 use super::journal::Journal;
+use super::mutex::Mutex;
 use super::net::avoided::Avoided;
 use super::net::link::{Monitors, Shards};
 use super::net::monitors::MonitorLink;

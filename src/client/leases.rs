@@ -18,12 +18,12 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::core::contact::{Lease, SharedTerm};
 use super::core::metadata_cache::{ChangeEffects, FillToken, Invalidation, MetadataCache};
 use super::core::unanswered::{Subject, Unanswered};
+use super::mutex::{Mutex, rank};
 use crate::env::task;
 use crate::types::timing::KERNEL_TIMEOUT;
 use crate::types::{Attr, Errno, Ino, LeaseStamp};
@@ -87,7 +87,7 @@ pub struct Stale {
 
 #[derive(Default)]
 pub(crate) struct Leases {
-    pub(super) cache: Mutex<MetadataCache>,
+    pub(super) cache: Mutex<MetadataCache, { rank::METADATA_CACHE }>,
     unanswered: Mutex<Unanswered>,
     pub(super) kernel: OnceLock<Arc<dyn Kernel>>,
     /// Each invalidation in the kernel holds a receiver until it has finished.

@@ -26,20 +26,8 @@
 //!
 //! # Lock order
 //!
-//! Where these locks nest, the one on the left is taken first. The list covers the known nestings,
-//! not every lock.
-//!
-//! ```text
-//! Ahead::walk → DeferredQueue::ops → Leases::cache → Files::table → File::state
-//! Locks::table → FileLocks::own → Locks::history → Files::table
-//! FileLocks::own → Files::handles → File::state
-//! File::state → Grants::early
-//! File::state → Flusher::budgets
-//! File::state → Flusher::lanes → Lane::lists
-//! Session::slots → Ids::pools → Session::contact
-//! ```
-//!
-//! The journal's lock comes last. No other lock is taken while `Session::losses` is held.
+//! `mutex::rank` lists the order of the synchronous locks, and builds with debug assertions check
+//! it. Take none of them while a `watch` channel, such as `Session::contact`, is borrowed.
 //!
 //! The async mutex `File::order` is taken before the file's grant and before `File::state`. An
 //! operation on two files locks the lower inode number first. Recalls never take `File::order`.
@@ -58,6 +46,7 @@ pub mod janitor;
 pub(crate) mod journal;
 mod leases;
 mod locks;
+mod mutex;
 pub(crate) mod net;
 mod prefetch;
 mod read;

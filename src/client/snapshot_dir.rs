@@ -19,9 +19,9 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use md5::{Digest, Md5};
-use parking_lot::Mutex;
 
 use super::journal::{Journal, JournaledMap, tables};
+use super::mutex::{Mutex, rank};
 use crate::types::{Attr, DataVersion, FileKind, Ino, Timestamp};
 use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query, SnapshotEntry, SnapshotId};
@@ -65,7 +65,7 @@ pub struct SnapshotHold {
 pub(crate) struct SnapshotDirs {
     nodes: Mutex<JournaledMap<(Node, Attr)>>,
     /// Its lock is taken before the lock of `nodes`.
-    recent: Mutex<Recent>,
+    recent: Mutex<Recent, { rank::RECENT_INODES }>,
     /// One inode of each snapshot that is held, or has been held since the last reminder to the
     /// monitors.
     held: Mutex<HashMap<SnapshotId, Arc<Shown>>>,

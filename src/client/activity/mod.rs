@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use self::meter::Meter;
 use super::fs::args::Handle;
+use super::mutex::Mutex;
 use super::recovery::Recovery;
 use crate::env::task;
 use crate::types::Ino;

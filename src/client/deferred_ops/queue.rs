@@ -8,12 +8,12 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use super::bursts::Bursts;
 use super::delegations::{DeferredOps, DeferredSeq};
 use crate::client::follower::Follower;
+use crate::client::mutex::{Mutex, MutexGuard, rank};
 use crate::types::{SessionId, VolumeId};
 use crate::wire::deferred_ops::DEFERRED_OPS_MAX;
 
@@ -23,7 +23,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 #[derive(Default)]
 pub(crate) struct DeferredQueue {
     /// Lock this before the metadata cache, and never while a file's state is locked.
-    ops: Mutex<DeferredOps>,
+    ops: Mutex<DeferredOps, { rank::DEFERRED_OPS }>,
     saved: watch::Sender<DeferredSeq>,
     /// The latest operation that a caller is waiting for.
     awaited: AtomicU64,
@@ -48,7 +48,7 @@ pub(super) struct ReservedInodes {
 }
 
 impl DeferredQueue {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, DeferredOps> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, DeferredOps, { rank::DEFERRED_OPS }> {
         self.ops.lock()
     }
 

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 
 use self::rows::FileRow;
@@ -18,6 +17,7 @@ use super::core::grant::Grant;
 use super::file::{File, FileState};
 use super::fs::args::{Handle, OpenMode};
 use super::journal::{Journal, requests};
+use super::mutex::{Mutex, RwLock, rank};
 use super::prefetch::readahead::ReadAhead;
 use super::session::Session;
 use super::snapshot_dir::SnapshotHold;
@@ -110,8 +110,8 @@ impl OpenFile {
 }
 
 pub(crate) struct Files {
-    table: Mutex<HashMap<Ino, Arc<File>>>,
-    handles: RwLock<HashMap<u64, Arc<OpenFile>>>,
+    table: Mutex<HashMap<Ino, Arc<File>>, { rank::FILE_TABLE }>,
+    handles: RwLock<HashMap<u64, Arc<OpenFile>>, { rank::HANDLES }>,
     journal: Journal,
     next_generation: AtomicU64,
     unpinned: mpsc::UnboundedSender<(Ino, u64)>,
@@ -264,7 +264,6 @@ impl Files {
             if let Some(generation) = pin {
                 state.pin.confirmed(generation);
             }
-            state.check_invariants();
             (state.failures.seen_by_new_handle(), state.replay_losses)
         };
         let open = Arc::new(OpenFile {
@@ -316,7 +315,6 @@ impl Files {
         {
             self.unpin_later(ino, generation);
         }
-        state.check_invariants();
     }
 
     /// Queues a pin that is no longer needed, for the monitors to drop.

@@ -13,11 +13,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use super::args::OpenMode;
 use crate::client::file::File;
 use crate::client::files::OpenFile;
+use crate::client::mutex::Mutex;
 use crate::client::session::Session;
 use crate::env::task;
 use crate::types::Timestamp;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt;
-use parking_lot::Mutex;
 
 use super::prepare::{Preparation, prepare};
 use super::{Fs, Seen, SetAttr};
@@ -17,6 +16,7 @@ use crate::client::file::{File, FileState};
 use crate::client::grants::Use;
 use crate::client::journal::requests::Step;
 use crate::client::journal::{JournaledMap, Row};
+use crate::client::mutex::Mutex;
 use crate::client::session::unpack;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
 use crate::wire::mutations::{AttrChanges, Op, Reply};

@@ -312,7 +312,6 @@ impl Fs {
             state.pin.confirmed(generation);
         }
         state.learn_map(told);
-        state.check_invariants();
         Ok(())
     }
 

@@ -30,7 +30,6 @@ use std::fmt;
 use std::sync::{Arc, Once, OnceLock};
 
 use bincode::{Decode, Encode};
-use parking_lot::Mutex;
 
 use self::accessed::Accesses;
 use self::removed::Removed;
@@ -41,6 +40,7 @@ use super::files::Files;
 use super::grants::Grants;
 use super::journal::{JournaledMap, tables};
 use super::locks::Locks;
+use super::mutex::Mutex;
 use super::prefetch::scans::Ahead;
 use super::recovery::Recovery;
 use super::session::Session;

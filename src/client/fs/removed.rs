@@ -9,9 +9,8 @@
 //! Before another host removes an inode, the monitors recall its lease. The attributes are then
 //! remembered too, in case the inode is removed.
 
-use parking_lot::Mutex;
-
 use crate::client::journal::{Journal, JournaledMap, tables};
+use crate::client::mutex::Mutex;
 use crate::types::{Attr, Ino, Timestamp};
 use crate::wire::mutations::AttrChanges;
 

@@ -33,9 +33,9 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bincode::{Decode, Encode};
-use parking_lot::Mutex;
 
 pub(crate) use self::rows::{JournaledMap, Row, RowKey, Rows};
+use crate::client::mutex::{Mutex, rank};
 use crate::env::system::shared_table::{Key, Memory, SharedTable};
 use crate::env::{is_killed, may_be_killed};
 use crate::types::level::TAKE_OVER_LEVEL;
@@ -141,7 +141,7 @@ pub(crate) struct Journal(Option<Arc<Shared>>);
 struct Shared {
     memory: Arc<Memory>,
     /// Take no other lock while holding this one.
-    rows: Mutex<Rows>,
+    rows: Mutex<Rows, { rank::JOURNAL }>,
 }
 
 /// A copy of all rows, for the process that takes over in an upgrade.

@@ -13,11 +13,11 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
-use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 
 use super::{Journal, Rows, Table, Word, tables};
+use crate::client::mutex::Mutex;
 use crate::env::sometimes;
 use crate::types::{Attr, Errno};
 

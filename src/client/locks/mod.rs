@@ -37,7 +37,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{Either, ready};
-use parking_lot::Mutex;
 use tokio::runtime;
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
@@ -46,6 +45,7 @@ use self::waits::{Waiter, Waits};
 use self::wal::{Verdict, WalGuard};
 use super::files::Files;
 use super::fs::args::Handle;
+use super::mutex::{Mutex, rank};
 use super::session::{Session, refused_after_loss};
 use crate::client::core::lock_demand::LockDemand;
 use crate::client::core::lock_history::{LockHistory, WasHeld};
@@ -66,16 +66,16 @@ pub(crate) struct Locks {
     pub(super) waits: Arc<Waits>,
     pub(crate) wal: WalGuard,
     /// The files on which a local program holds or wants a lock.
-    table: Mutex<HashMap<Ino, Arc<FileLocks>>>,
+    table: Mutex<HashMap<Ino, Arc<FileLocks>>, { rank::LOCK_TABLE }>,
     /// Lock this after `FileLocks::own`, and before the table in `Files`.
-    history: Mutex<LockHistory>,
+    history: Mutex<LockHistory, { rank::LOCK_HISTORY }>,
     demand: Mutex<LockDemand>,
     runtime: runtime::Handle,
 }
 
 #[derive(Default)]
 struct FileLocks {
-    own: Mutex<OwnLocks>,
+    own: Mutex<OwnLocks, { rank::OWN_LOCKS }>,
     /// Each owner's latest process, and the time of its request. Lock this after `own`.
     takers: Mutex<HashMap<(LockKind, LockOwner), (u32, Duration)>>,
     /// Held while a change is in flight to the monitors.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use futures::future::{join, join_all};
-use parking_lot::Mutex;
 
 use super::{FileLocks, Granted, Locks};
 use crate::client::core::lock_history::WasHeld;
@@ -13,6 +12,7 @@ use crate::client::core::locks::OwnLocks;
 use crate::client::fs::args::Handle;
 use crate::client::journal::mutations::LockRow;
 use crate::client::journal::tables;
+use crate::client::mutex::Mutex;
 use crate::types::{Ino, LockOwner, LockRequest, SessionId};
 
 /// A process that has closed a file, and whose fcntl(2) locks on it are not released yet.

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
+use crate::client::mutex::Mutex;
 use crate::client::session::Session;
 use crate::types::{Errno, LockRequest};
 use crate::wire::locks::{Awaited, Forgotten, LockWait, WAITS_MAX};

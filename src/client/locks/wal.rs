@@ -21,12 +21,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
-use parking_lot::Mutex;
 
 use crate::client::core::locks::OwnLocks;
 use crate::client::files::Files;
 use crate::client::fs::args::Handle;
 use crate::client::journal::{JournaledMap, tables};
+use crate::client::mutex::{Mutex, rank};
 use crate::client::session::Session;
 use crate::types::{Conflict, Ino, LockKind, LockMode, LockRange, LockRequest, SessionId};
 
@@ -82,7 +82,7 @@ pub(crate) struct WalGuard {
     /// A lock request carries no name, so files are marked when the kernel learns their names.
     marks: Mutex<JournaledMap<WalFile>>,
     /// The entries of closed handles do not count, and leave when another is added.
-    hazards: Mutex<JournaledMap<Hazard>>,
+    hazards: Mutex<JournaledMap<Hazard>, { rank::WAL_HAZARDS }>,
     logged: Mutex<HashMap<Ino, Duration>>,
 }
 

@@ -6,10 +6,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::link::Shards;
+use crate::client::mutex::Mutex;
 use crate::env::task;
 use crate::types::{Epoch, PlacementMap, ServerId};
 
@@ -58,8 +58,8 @@ impl Avoided {
     async fn probe(self: Arc<Self>, server: ServerId) {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
-            let ping = self.shards.lock().ping(server);
-            if ping.await.is_ok() {
+            let shards = Arc::clone(&self.shards.lock());
+            if shards.ping(server).await.is_ok() {
                 break;
             }
         }

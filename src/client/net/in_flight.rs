@@ -6,9 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use crate::client::core::pace::Pace;
+use crate::client::mutex::Mutex;
 use crate::types::ServerId;
 
 #[derive(Clone, Default)]

@@ -15,11 +15,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::link::{Get, Monitors, Put, ShardError, Shards};
 use super::tickets::Tickets;
+use crate::client::mutex::Mutex;
 use crate::crypto::{Credentials, Role};
 use crate::env::is_small;
 use crate::env::system::rpc::{CallError, Connection};

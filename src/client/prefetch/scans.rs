@@ -5,14 +5,13 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use super::in_order::InOrder;
 use super::misses::Misses;
 use super::neighbours::{Neighbours, SMALL_FILE_MAX};
 use super::walk::Walk;
 use crate::client::files::Files;
 use crate::client::fs::Fs;
+use crate::client::mutex::{Mutex, rank};
 use crate::client::session::Session;
 use crate::env::task;
 use crate::types::limits::INODE_RANGE;
@@ -28,7 +27,7 @@ pub(crate) struct Ahead {
     /// Files that were created together have inode numbers from the same range.
     ranges: Mutex<Neighbours<u64, 64>>,
     /// Lock this before the list of deferred operations.
-    walk: Mutex<Walk>,
+    walk: Mutex<Walk, { rank::WALK }>,
     in_order: Mutex<InOrder>,
 }
 

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
 use super::core::cache::{Cache, Capacity, Part, Shard};
 use super::core::plan::{ShardRange, shard_ranges};
 use super::decryptor::Decryptor;
 use super::fetcher::{Fetcher, Span, Unreadable};
+use crate::client::mutex::Mutex;
 use crate::client::net::avoided::Avoided;
 use crate::client::net::link::Shards;
 use crate::client::session::Session;

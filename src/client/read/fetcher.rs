@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
-use parking_lot::Mutex;
 
 use crate::client::core::latency::Latency;
+use crate::client::mutex::Mutex;
 use crate::client::net::avoided::Avoided;
 use crate::client::net::in_flight::InFlight;
 use crate::client::net::link::{ShardError, Shards};

@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::join_all;
-use parking_lot::Mutex;
 
 use super::blocks::{Blocks, Unit};
 use super::core::runs;
@@ -29,6 +28,7 @@ use crate::client::core::contact::Lease;
 use crate::client::core::layers::{Segment, Source};
 use crate::client::file::{File, FileState};
 use crate::client::files::Files;
+use crate::client::mutex::Mutex;
 use crate::client::prefetch::neighbours::{Neighbours, SMALL_FILE_MAX};
 use crate::client::prefetch::readahead::ReadAhead;
 use crate::client::session::{Session, unpack, wrong_reply};

@@ -6,10 +6,9 @@
 use std::collections::HashSet;
 use std::fmt::Display;
 
-use parking_lot::Mutex;
-
 use super::{Outcome, Recovery};
 use crate::client::core::replay_plan::Skip;
+use crate::client::mutex::Mutex;
 use crate::client::session::unpack;
 use crate::env::sometimes;
 use crate::types::level::REDO_ATTRS_LEVEL;

@@ -21,7 +21,6 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::future::join_all;
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use self::metadata::Retimed;
@@ -31,6 +30,7 @@ use super::file::File;
 use super::files::Files;
 use super::grants::Grants;
 use super::locks::Locks;
+use super::mutex::{Mutex, rank};
 use super::session::Session;
 use super::write::flusher::Flusher;
 use crate::env::sometimes;
@@ -55,7 +55,7 @@ pub(crate) struct Recovery {
     pub(crate) flusher: Arc<Flusher>,
     pub(crate) grants: Arc<Grants>,
     pub(crate) locks: Arc<Locks>,
-    pub(crate) inheritance: Mutex<Option<restart::Inheritance>>,
+    pub(crate) inheritance: Mutex<Option<restart::Inheritance>, { rank::INHERITANCE }>,
     /// True while only the journal has the unsaved changes of an earlier process.
     pub(crate) is_loading: AtomicBool,
 }
@@ -131,7 +131,6 @@ impl Recovery {
             state.pin.reported(generation);
             Query::Open { ino: file.ino, generation }
         });
-        state.check_invariants();
         drop(state);
         file.changed.notify_waiters();
         pin

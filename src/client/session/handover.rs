@@ -14,6 +14,7 @@ use crate::client::core::losses::Losses;
 use crate::client::core::slots::Slots;
 use crate::client::journal::mutations::InFlight;
 use crate::client::journal::{Dump, Journal, tables};
+use crate::client::mutex;
 use crate::client::net::link::Monitors;
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
@@ -63,7 +64,7 @@ impl Drop for Frozen<'_> {
 
 /// The locked [`Losses`]. Changes are recorded in the journal when this is dropped.
 pub(crate) struct LossesGuard<'a> {
-    losses: parking_lot::MutexGuard<'a, Losses>,
+    losses: mutex::MutexGuard<'a, Losses>,
     before: [u64; 6],
     journal: &'a Journal,
 }

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::Session;
 use crate::client::core::ids::{LeasedIds, OpenStripes};
+use crate::client::mutex::Mutex;
 use crate::env::task;
 use crate::env::wait;
 use crate::types::limits::{INODE_RANGE, STRIPE_RANGE};

@@ -24,7 +24,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, watch};
 
 pub(crate) use self::changes::{Coupling, refused_after_loss};
@@ -39,6 +38,7 @@ use super::deferred_ops::queue::DeferredQueue;
 use super::journal::Journal;
 use super::journal::requests::Requests;
 use super::leases::Leases;
+use super::mutex::{Mutex, RwLock, rank};
 use super::net::link::Monitors;
 use super::net::tickets::Tickets;
 use super::snapshot_dir::SnapshotDirs;
@@ -69,7 +69,7 @@ pub(crate) struct Session {
     pub(crate) cluster: ClusterId,
 
     // The current session. `replace` changes the first three together.
-    slots: Mutex<Slots>,
+    slots: Mutex<Slots, { rank::SLOTS }>,
     pub(crate) ids: Ids,
     contact: watch::Sender<Contact>,
     slots_freed: Notify,
@@ -375,7 +375,7 @@ impl Session {
         }
         log::error!("the monitors have closed this mount's session {closed}; opening a new one");
         let sent = self.clock.monotonic();
-        let (client, nonce) = (self.client.lock().clone(), self.next_nonce());
+        let (nonce, client) = (self.next_nonce(), self.client.lock().clone());
         let opened = match call_open(&*self.monitors, client, self.hold.clone(), nonce).await {
             Ok(opened) => opened,
             Err(refusal) => {

@@ -20,11 +20,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use super::core::budget::{Budgets, Reservation};
 use super::flusher::Flusher;
 use crate::client::file::FileState;
+use crate::client::mutex::{Mutex, rank};
 use crate::client::session::wrong_reply;
 use crate::types::{Errno, RoomKind, VolumeEntry, VolumeId};
 use crate::wire::mutations::{Op, Reply, Reserve};
@@ -56,7 +55,7 @@ pub(crate) enum Admission {
 /// Quota set aside for a writer that is about to buffer data.
 #[derive(Debug)]
 pub(crate) struct Claim {
-    budgets: Arc<Mutex<Budgets>>,
+    budgets: Arc<Mutex<Budgets, { rank::BUDGETS }>>,
     volume: VolumeId,
     bytes: u64,
 }

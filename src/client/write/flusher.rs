@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 
@@ -31,6 +30,7 @@ use super::freeze::{Frozen, Which};
 use super::lost_found::LostFound;
 use super::placer::Placer;
 use crate::client::file::{File, FileState};
+use crate::client::mutex::{Mutex, rank};
 use crate::client::read::blocks::Blocks;
 use crate::client::session::Session;
 use crate::types::VolumeId;
@@ -50,13 +50,13 @@ pub(crate) struct Flusher {
     /// for the others. A single active volume thus gets half, and a stuck volume leaves as much as
     /// it uses to the next (dynamic thresholds, Choudhury & Hahne 1998).
     pub(super) unsaved_bytes_max: u64,
-    lanes: Mutex<BTreeMap<VolumeId, Arc<Lane>>>,
+    lanes: Mutex<BTreeMap<VolumeId, Arc<Lane>>, { rank::LANES }>,
     new_lanes: mpsc::UnboundedSender<Arc<Lane>>,
     /// The number of files that have data to replay.
     pub(super) replays: AtomicU64,
     pub(super) has_lost_writes: AtomicBool,
     pub(super) freed: Notify,
-    pub(crate) budgets: Arc<Mutex<Budgets>>,
+    pub(crate) budgets: Arc<Mutex<Budgets, { rank::BUDGETS }>>,
     /// Allows one reservation request at a time, because each request states the total.
     pub(super) reserving: tokio::sync::Mutex<()>,
     clean_files: mpsc::UnboundedSender<Arc<File>>,

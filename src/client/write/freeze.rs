@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use md5::{Digest, Md5};
-use parking_lot::Mutex;
 
 use super::core::commit_queue::{FreezeSeq, Outline};
 use super::core::pack::Packing;
 use super::core::run_buffer::RunBuffer;
 use super::core::tier::{Tier, Written};
 use crate::client::file::{File, FileState, FrozenPart};
+use crate::client::mutex::Mutex;
 use crate::env::task;
 use crate::types::{Ino, StripePiece, VolumeId};
 

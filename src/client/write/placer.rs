@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
-use parking_lot::Mutex;
 
 use super::core::full_servers::FullServers;
 use super::core::placement::{self, Choice, Without};
 use super::core::stripe_write::{Cluster, Event, Step, StripeWrite};
 use super::core::tier::Tier;
 use crate::client::core::full::Full;
+use crate::client::mutex::Mutex;
 use crate::client::net::avoided::Avoided;
 use crate::client::net::in_flight::InFlight;
 use crate::client::net::link::{ShardError, Shards};
