@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
+use super::core::change_error::ChangeError;
 use super::core::extent_map::FileMap;
 use super::core::grant::Grant;
 use super::file::{File, FileState};
@@ -108,7 +109,7 @@ impl Grants {
         match next.await {
             Next::Go(held) => Ok(held),
             Next::Acquire => self.acquire(session, file).await,
-            Next::SessionEnded => Err(Errno::Stale),
+            Next::SessionEnded => Err(ChangeError::SessionEnded.errno()),
         }
     }
 
@@ -244,7 +245,7 @@ impl Grants {
             let mut state = file.state.lock();
             let result = match reply {
                 // Whatever the reply says, the grant has ended with its session.
-                _ if grants.session.id() != session => Err(Errno::Stale),
+                _ if grants.session.id() != session => Err(ChangeError::SessionEnded.errno()),
                 Ok(Reply::Inode(attr)) => {
                     grants.granted(&file, &mut state, attr, session);
                     Ok(begin_use(&file, &mut state))

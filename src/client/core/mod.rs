@@ -10,6 +10,7 @@
 //! * [`grant`]: the states of a file's exclusive grant, with a diagram.
 //! * [`pin`], [`page_lease`], [`failures`]: the other state machines of a file.
 //! * [`contact`], [`replay_plan`], [`losses`]: recovery from a lost session.
+//! * [`change_error`]: the reasons why a change fails.
 //! * [`extent_map`], [`layers`]: the location of a file's bytes.
 //! * [`slots`], [`ids`], [`credits`]: a session's request slots, leased IDs and space credits.
 //! * [`id_map`], [`acl_ids`]: translation between local and cluster user IDs.
@@ -18,6 +19,7 @@
 //! * [`repack`]: how the janitor makes scattered extents contiguous.
 
 pub(crate) mod acl_ids;
+pub(crate) mod change_error;
 pub(crate) mod contact;
 pub(crate) mod credits;
 pub(crate) mod dirty_attrs;

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use super::delegations::{IDLE, Unsaved};
+use crate::client::core::change_error::ChangeError;
 use crate::client::core::contact::Contact;
 use crate::client::files::Files;
 use crate::client::journal::mutations::OpsInDoubt;
@@ -14,7 +15,7 @@ use crate::client::recovery::Recovery;
 use crate::client::session::{Coupling, Session};
 use crate::env::sometimes;
 use crate::env::task;
-use crate::types::{Errno, Ino, SessionId};
+use crate::types::{Ino, SessionId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
 
@@ -84,7 +85,7 @@ async fn send_batch(Recovery { session, files, .. }: &Recovery) -> Result<(), Re
         follower.answer(&mut replies);
     }
     if let [Err(errno)] = replies[..] {
-        return Err(Refused { batch, are_in_doubt: errno == Errno::Io });
+        return Err(Refused { batch, are_in_doubt: errno == ChangeError::InDoubt.errno() });
     }
     session.deferred.settle(batch.len());
     Ok(())

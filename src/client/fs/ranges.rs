@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::prepare::{Preparation, prepare};
 use super::{Allocate, Fs, Handle, Seek};
+use crate::client::core::change_error::ChangeError;
 use crate::client::core::layers::Source;
 use crate::client::core::losses::Effect;
 use crate::client::core::{BLOCK64, block_start};
@@ -460,7 +461,7 @@ impl Fs {
     ) -> Result<Cutting<'a>, Errno> {
         let mut state = file.state.lock();
         if !state.is_granted_in(session) {
-            return Err(Errno::Stale);
+            return Err(ChangeError::SessionEnded.errno());
         }
         self.flusher.begin_cut(file, &mut state, blocks.clone());
         Ok(Cutting { fs: self, file, blocks })

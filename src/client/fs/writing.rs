@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::prepare::{Preparation, prepare};
 use super::{Fs, Handle, Place};
+use crate::client::core::change_error::ChangeError;
 use crate::client::core::layers::{Segment, Source};
 use crate::client::core::losses::Effect;
 use crate::client::core::{BLOCK64, block_start};
@@ -116,7 +117,7 @@ impl Fs {
             let unread: Vec<u64> = {
                 let mut state = file.state.lock();
                 if !state.is_granted_in(session) || self.session.id() != session {
-                    return Err(Errno::Stale);
+                    return Err(ChangeError::SessionEnded.errno());
                 }
                 let is_read = |block: &u64| blocks.iter().any(|(read, _)| read == block);
                 let missing: Vec<u64> = state.buffer.missing(&range, state.size()).collect();

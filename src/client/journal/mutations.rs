@@ -8,6 +8,7 @@ use bincode::{Decode, Encode};
 use super::data::DirtyFile;
 use super::requests::{self, Receipt, Step};
 use super::{Journal, Rows, Table, tables};
+use crate::client::core::change_error::ChangeError;
 use crate::client::core::locks::{BORROWER, OwnLocks};
 use crate::client::core::slots::Taken;
 use crate::client::deferred_ops::delegations::{DeferredOps, DeferredSeq, Unsaved};
@@ -142,7 +143,7 @@ impl Journal {
                 let Some(SlotRow::InFlight(sent)) = rows.get(key(taken)) else { continue };
                 match reply {
                     Ok(reply) => rows.applied(&sent, reply),
-                    Err(Errno::Io) => rows.in_doubt(&sent),
+                    Err(errno) if *errno == ChangeError::InDoubt.errno() => rows.in_doubt(&sent),
                     Err(_) => {}
                 }
                 let next = SlotRow::Free(SlotSeq(taken.seq.0 + 1));

@@ -7,11 +7,12 @@ use std::sync::Arc;
 
 use super::metadata::{OVERTAKEN, Retimed};
 use super::{Outcome, Recovery};
+use crate::client::core::change_error::ChangeError;
 use crate::client::core::replay_plan::Skip;
 use crate::client::file::File;
 use crate::client::write::core::replay::Replay;
 use crate::env::sometimes;
-use crate::types::{Attr, Errno, Ino, SessionId};
+use crate::types::{Attr, Ino, SessionId};
 use crate::wire::mutations::{Op, Reply};
 
 const CHANGED: &str = "another machine has changed this file while this one was cut off";
@@ -44,9 +45,9 @@ impl Recovery {
             return self.park(&file, "the monitors have been restored from an old copy").await;
         }
         let reply = self.send(session, Op::Acquire { ino }).await;
-        let Some(reply) = reply.filter(|_| self.session.id() == session) else {
+        if self.session.id() != session {
             return Outcome::Interrupted;
-        };
+        }
         match reply {
             Ok(Reply::Inode(attr)) => {
                 if let Some(outcome) = self.restore(session, &file, attr, retimed) {
@@ -61,12 +62,13 @@ impl Recovery {
             Err(_) if self.session.is_revoked() => {
                 self.park(&file, "this machine was revoked").await
             }
-            Err(Errno::Stale) => {
+            Err(ChangeError::Gone) => {
                 // Only this mount can remove a file while it holds the grant.
                 file.state.lock().gone |= is_held;
                 self.park(&file, "this file has been removed").await
             }
             other => {
+                let other = other.map_err(ChangeError::errno);
                 self.release(session, ino).await;
                 self.park(&file, format!("the monitors answer {other:?}")).await
             }
@@ -74,8 +76,8 @@ impl Recovery {
     }
 
     async fn release(&self, session: SessionId, ino: Ino) {
-        if let Some(Err(errno)) = self.send(session, Op::Release { ino }).await {
-            log::debug!("inode {ino}: its grant has gone already: {errno}");
+        if let Err(error) = self.send(session, Op::Release { ino }).await {
+            log::debug!("inode {ino}: its grant has gone already: {error:?}");
         }
     }
 

@@ -7,9 +7,10 @@ use std::collections::HashSet;
 use std::fmt::Display;
 
 use super::{Outcome, Recovery};
+use crate::client::core::change_error::ChangeError;
 use crate::client::core::replay_plan::Skip;
 use crate::client::mutex::Mutex;
-use crate::client::session::unpack;
+use crate::client::session::{unpack, wrong_reply};
 use crate::env::sometimes;
 use crate::types::level::REDO_ATTRS_LEVEL;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
@@ -54,13 +55,13 @@ impl Recovery {
         self.files.pin_if_used(&mut op);
         sometimes!("a name is replayed");
         match self.send(session, Op::Redo(op.clone())).await {
-            None => Outcome::Interrupted,
-            Some(Ok(_)) => Outcome::Applied,
-            Some(Err(Errno::Busy)) => {
+            Err(ChangeError::SessionEnded) => Outcome::Interrupted,
+            Ok(_) => Outcome::Applied,
+            Err(ChangeError::Refused(Errno::Busy)) => {
                 self.lose_name(&op, "another machine has written to the file or has it open")
             }
-            Some(Err(Errno::Io)) => self.lose_name(&op, Skip::InDoubt),
-            Some(Err(errno)) => self.lose_name(&op, errno),
+            Err(ChangeError::InDoubt) => self.lose_name(&op, Skip::InDoubt),
+            Err(error) => self.lose_name(&op, error.errno()),
         }
     }
 
@@ -78,11 +79,12 @@ impl Recovery {
             true => self.send(session, Op::RedoAttrs(Box::new(lost.clone()))).await,
             false => self.compare_then_set(session, lost.clone(), retimed).await,
         };
-        match reply.map(|reply| unpack!(Reply::Inode, reply)) {
-            None => Outcome::Interrupted,
-            Some(Ok(is)) if lost.are_in(&is) => Outcome::Applied,
-            Some(Ok(_)) => self.lose_attrs(lost, OVERTAKEN),
-            Some(Err(errno)) => self.lose_attrs(lost, errno),
+        match reply {
+            Err(ChangeError::SessionEnded) => Outcome::Interrupted,
+            Ok(Reply::Inode(is)) if lost.are_in(&is) => Outcome::Applied,
+            Ok(Reply::Inode(_)) => self.lose_attrs(lost, OVERTAKEN),
+            Ok(_) => self.lose_attrs(lost, wrong_reply()),
+            Err(error) => self.lose_attrs(lost, error.errno()),
         }
     }
 
@@ -93,22 +95,18 @@ impl Recovery {
         session: SessionId,
         mut lost: LostAttrs,
         retimed: &Retimed,
-    ) -> Option<Result<Reply, Errno>> {
+    ) -> Result<Reply, ChangeError> {
         let ino = lost.set.ino;
         let answer = self.session.ask_all(vec![Query::Attr { ino }], None).await.remove(0);
-        let is = match unpack!(Answer::Attr, answer) {
-            Ok(is) => is,
-            Err(errno) => return Some(Err(errno)),
-        };
+        let is = unpack!(Answer::Attr, answer).map_err(ChangeError::Refused)?;
         retimed.rebase(&mut lost, &is);
         retimed.0.lock().extend((is.ctime == lost.base.ctime).then_some(ino));
         self.send(session, Op::SetAttr { ino, changes: lost.replayed_over(&is).changes }).await
     }
 
-    /// Returns the reply, or `None` if the session ended before the monitors applied the change.
-    pub(super) async fn send(&self, session: SessionId, op: Op) -> Option<Result<Reply, Errno>> {
+    pub(super) async fn send(&self, session: SessionId, op: Op) -> Result<Reply, ChangeError> {
         let mut replies = self.session.mutate_for_replay(session, vec![op]).await;
-        replies.pop().filter(|reply| !self.session.was_not_applied(session, reply))
+        replies.remove(0).map_err(|errno| self.session.explain(errno, session, None))
     }
 
     fn lose_name(&self, op: &DeferredOp, why: impl Display) -> Outcome {

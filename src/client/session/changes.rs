@@ -7,13 +7,16 @@
 //! | the mutation | its reply |
 //! |---|---|
 //! | was applied or refused | the reply that the monitors stored |
-//! | was not applied, and never will be | [`Errno::Stale`]; see [`Session::was_not_applied`] |
-//! | may or may not have been applied | [`Errno::Io`] |
+//! | was not applied, and never will be | [`ChangeError::SessionEnded`] |
+//! | may or may not have been applied | [`ChangeError::InDoubt`] |
+//!
+//! A reply carries the error as an [`Errno`], which [`Session::explain`] interprets.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Session, unexpected};
+use crate::client::core::change_error::ChangeError;
 use crate::client::core::losses::{Effect, Losses};
 use crate::client::core::slots::{self, Taken};
 use crate::client::deferred_ops::delegations::DeferredSeq;
@@ -67,11 +70,9 @@ impl Session {
             self.report_loss(refuses).map_err(|_| refused_after_loss())?;
             let generation = self.key_generation();
             let outcome = attempt(session).await;
-            // The leader refuses a plaintext name in a volume that has begun to encrypt names.
-            let had_old_keys =
-                matches!(outcome, Err(Errno::Stale)) && self.key_generation() != generation;
-            if !had_old_keys && !self.was_not_applied(session, &outcome) {
-                return outcome;
+            match outcome.map_err(|errno| self.explain(errno, session, Some(generation))) {
+                Err(ChangeError::SessionEnded | ChangeError::OldKeys) => {}
+                outcome => return outcome.map_err(ChangeError::errno),
             }
         }
     }
@@ -98,13 +99,34 @@ impl Session {
         self.when(|contact| !contact.is_recovering()).await.session()
     }
 
+    /// Returns the reason why a change in `session` has just failed. A caller that can try again
+    /// with new keys passes the [`Self::key_generation`] in which it began.
+    pub(crate) fn explain(
+        &self,
+        errno: Errno,
+        session: SessionId,
+        generation: Option<u64>,
+    ) -> ChangeError {
+        let had_old_keys = || generation.is_some_and(|old| old != self.key_generation());
+        match errno {
+            Errno::Stale if self.id() != session => ChangeError::SessionEnded,
+            Errno::Stale if had_old_keys() => ChangeError::OldKeys,
+            Errno::Stale if self.is_revoked() => ChangeError::Revoked,
+            Errno::Stale => ChangeError::Gone,
+            Errno::Io => ChangeError::InDoubt,
+            errno => ChangeError::Refused(errno),
+        }
+    }
+
     /// Whether a change failed only because `session` ended first, so that it may be tried again.
     pub(crate) fn was_not_applied<T>(
         &self,
         session: SessionId,
         outcome: &Result<T, Errno>,
     ) -> bool {
-        matches!(outcome, Err(Errno::Stale)) && self.id() != session
+        outcome
+            .as_ref()
+            .is_err_and(|errno| self.explain(*errno, session, None) == ChangeError::SessionEnded)
     }
 
     pub(crate) async fn mutate(
@@ -177,7 +199,7 @@ impl Session {
         };
         task::spawn(requests::for_current(work))
             .await
-            .unwrap_or_else(|_| vec![Err(Errno::Io); count])
+            .unwrap_or_else(|_| vec![Err(ChangeError::InDoubt.errno()); count])
     }
 
     async fn mutate_portion(
@@ -268,7 +290,7 @@ impl Session {
         let gives_back = |op: &Op| op.gives_back() || matches!(op, Op::LeaseStripes { .. });
         let Some(taken) = self.take_slots(session, count, ops.iter().any(gives_back)).await else {
             self.when(|contact| !contact.is_forgetting()).await;
-            return (ops, vec![Err(Errno::Stale); count]);
+            return (ops, vec![Err(ChangeError::SessionEnded.errno()); count]);
         };
         self.journal.sending(&taken, &ops);
         let (ops, plain) = match encrypted {
@@ -332,7 +354,7 @@ impl Session {
                         "the monitors no longer know whether {count} changes of session {session} \
                          were applied; they fail with EIO, so check their files"
                     );
-                    vec![Err(Errno::Io); count]
+                    vec![Err(ChangeError::InDoubt.errno()); count]
                 })
             }
             other => vec![Err(unexpected(other)); count],
@@ -367,7 +389,7 @@ impl Session {
         };
         let are_complete = self.monitors.level() >= FORGOTTEN_REPLIES_LEVEL
             || self.monotonic() < sent + OLD_REPLIES_TRUSTED;
-        let not_applied = are_complete.then_some(Err(Errno::Stale));
+        let not_applied = are_complete.then_some(Err(ChangeError::SessionEnded.errno()));
         replies.into_iter().map(|reply| reply.or_else(|| not_applied.clone())).collect()
     }
 

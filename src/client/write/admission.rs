@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use super::core::budget::{Budgets, Reservation};
 use super::flusher::Flusher;
+use crate::client::core::change_error::ChangeError;
 use crate::client::file::FileState;
 use crate::client::mutex::{Mutex, rank};
 use crate::client::session::wrong_reply;
@@ -208,7 +209,7 @@ impl Flusher {
         let reply = self.session.mutate(session, op).await;
         if self.session.id() != session {
             // Whatever the reply says, the reservation has ended with its session.
-            return Err(Errno::Stale);
+            return Err(ChangeError::SessionEnded.errno());
         }
         match reply? {
             Reply::Reserved { bytes } => {
