@@ -116,7 +116,9 @@ impl Fs {
             // If the session has ended, the attributes are replayed with the content.
             if self.session.id() == session {
                 saved?;
-                file.state.lock().attrs_saved(&set);
+                let mut state = file.state.lock();
+                state.attrs_saved(&set);
+                self.session.journal.attrs_saved(file.ino);
             }
         }
     }

@@ -80,6 +80,24 @@ impl Journal {
         });
     }
 
+    /// Records that the monitors have the attributes. Their reply has done so already, but a write
+    /// may have recorded them again since.
+    pub(crate) fn attrs_saved(&self, ino: Ino) {
+        self.update(|rows| {
+            if let Some(file) = rows.get::<DirtyFile>(ino).filter(|file| file.attrs.is_some()) {
+                rows.put(ino, &DirtyFile { attrs: None, ..file });
+            }
+        });
+    }
+
+    /// Records the new grant of replayed data, and the attributes that have survived. A loss must
+    /// have been recorded before.
+    pub(crate) fn replayed(&self, ino: Ino, state: &FileState) {
+        if state.grant.is_held() && !state.is_clean() {
+            self.update(|rows| rows.describe(ino, state));
+        }
+    }
+
     /// Drops the blocks in `ranges` that the file no longer has to save, or all blocks if it is
     /// clean. A loss must have been recorded before.
     pub(crate) fn drop_saved(

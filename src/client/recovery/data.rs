@@ -64,7 +64,11 @@ impl Recovery {
             }
             Err(ChangeError::Gone) => {
                 // Only this mount can remove a file while it holds the grant.
-                file.state.lock().gone |= is_held;
+                if is_held {
+                    let mut state = file.state.lock();
+                    state.gone = true;
+                    self.session.journal.record_file(ino, &state);
+                }
                 self.park(&file, "this file has been removed").await
             }
             other => {
@@ -113,6 +117,7 @@ impl Recovery {
         self.flusher.restore(file, &mut state, &replay);
         drop(state);
         let outcome = overtaken.map_or(Outcome::Applied, |attrs| self.lose_attrs(attrs, OVERTAKEN));
+        self.session.journal.replayed(file.ino, &file.state.lock());
         file.changed.notify_waiters();
         Some(outcome)
     }

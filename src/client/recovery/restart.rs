@@ -94,14 +94,14 @@ impl Recovery {
         for (ino, session, replay) in journal.unsaved_data() {
             let file = self.files.get(ino);
             let mut state = file.state.lock();
+            // A removal may have been answered since the files were restored.
+            state.gone |= journal.is_gone(ino);
             if replay.is_empty() {
                 journal.drop_saved(ino, &state, []);
                 continue;
             }
             held.extend((replay.held_by == Some(inherited.session)).then_some(ino));
             state.session = session;
-            // A removal may have been answered since the files were restored.
-            state.gone |= journal.is_gone(ino);
             state.last_write = journal.last_write(ino);
             self.flusher.add_replay(&mut state, replay);
         }

@@ -67,7 +67,11 @@ pub(crate) async fn send(
         // Otherwise the attributes are sent again with the content, which was refused for the same
         // reason.
         if reply.is_ok() && !session_lost {
-            files.iter().for_each(|set| frozen.files[&set.ino].state.lock().attrs_saved(set));
+            for set in files {
+                let mut state = frozen.files[&set.ino].state.lock();
+                state.attrs_saved(set);
+                session.journal.attrs_saved(set.ino);
+            }
         }
     }
     // Handle refused stripes first: while newer frozen data still covers them, no reader sees them
@@ -338,6 +342,7 @@ fn settle(
         PieceOutcome::GrantRevoked => {}
         PieceOutcome::FileGone => {
             state.gone = true;
+            flusher.session.journal.record_file(file.ino, state);
             flusher.discard(file, state);
             state.grant.revoked();
         }
