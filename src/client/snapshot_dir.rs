@@ -372,6 +372,13 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
 }
 
 #[cfg(test)]
+impl SnapshotDirs {
+    pub(crate) fn audit(&self, audit: &mut super::journal::audit::Audit) {
+        audit.compare_map(&self.nodes.lock());
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::client::core::metadata_cache::tests::attr;

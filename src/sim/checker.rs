@@ -42,7 +42,7 @@ pub(super) enum Checker {
     State,
     /// A monitor's disk has the plaintext of an encrypted name.
     Secrets,
-    /// A mount's journal has data that its daemon has dropped, so a crash would bring it back.
+    /// A mount's journal differs from its live state, so a crash would lose or revive something.
     Journal,
     /// Something is still allocated after all files were removed.
     Leaks,

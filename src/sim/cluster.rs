@@ -663,9 +663,11 @@ impl Mount {
         let (serving, (answer, answered)) =
             (Arc::clone(&self.serving), tokio::sync::oneshot::channel());
         self.daemon().spawn(async move {
-            let _running = serving.calls.read().await;
+            let running = serving.calls.read().await;
             let Some(fs) = serving.fs.lock().upgrade() else { return };
-            drop(answer.send(call(fs).await));
+            drop(answer.send(call(Arc::clone(&fs)).await));
+            drop(running);
+            serving.audit_if_idle(&fs);
         });
         answered.await.ok()
     }

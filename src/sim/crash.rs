@@ -134,7 +134,7 @@ impl Serving {
             let (serving, work, (answer, answered)) =
                 (Arc::clone(self), work.clone(), oneshot::channel());
             daemon.spawn(async move {
-                let _running = serving.calls.read().await;
+                let running = serving.calls.read().await;
                 let fs = serving.fs.lock().upgrade().expect("a live daemon has a client");
                 let call = fs.session.requests.arrive(unique);
                 let work = Box::pin(async { work(Arc::clone(&fs)).await });
@@ -144,6 +144,8 @@ impl Serving {
                     serving.has_recorded_loss.store(fs.session.losses().count() > 0, Relaxed);
                     drop(answer.send((outcome, fs.session_id())));
                 }
+                drop((call, running));
+                serving.audit_if_idle(&fs);
             });
             if let Ok(outcome) = answered.await {
                 return Some(outcome);

@@ -3,7 +3,7 @@
 //! Both clients run in one simulated process. A lock that every call holds stands in for the pause
 //! of the FUSE threads.
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -33,6 +33,8 @@ pub(super) struct Serving {
     pub(super) kernel: Mutex<Option<Arc<SimKernel>>>,
     /// Each call holds this for reading.
     pub(super) calls: RwLock<()>,
+    /// See [`Self::audit_if_idle`].
+    pub(super) audits_to_skip: AtomicUsize,
     /// Asks for an upgrade.
     pub(super) asked: Notify,
     /// The process that has the client.

@@ -28,6 +28,7 @@ mod durability;
 mod faults;
 mod handover;
 mod history;
+mod journal;
 mod kernel;
 mod lasting;
 mod models;

@@ -86,6 +86,17 @@ impl Slots {
 }
 
 #[cfg(test)]
+impl Slots {
+    pub(crate) fn free(&self) -> &[(Slot, SlotSeq)] {
+        &self.free
+    }
+
+    pub(crate) fn in_flight(&self) -> Option<usize> {
+        self.in_flight
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

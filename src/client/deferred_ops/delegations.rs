@@ -552,6 +552,14 @@ fn busy_by(op: &Op) -> Vec<Busy> {
 }
 
 #[cfg(test)]
+impl DeferredOps {
+    /// Returns the unsaved operations with their numbers, oldest first.
+    pub(crate) fn numbered(&self) -> impl Iterator<Item = (DeferredSeq, &Unsaved)> {
+        (self.saved + 1..).zip(&self.unsaved)
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::client::core::metadata_cache::tests::attr;

@@ -469,6 +469,9 @@ fn in_parts(session: SessionId, pins: &[(Ino, u64)]) -> Vec<Attach> {
 }
 
 #[cfg(test)]
+mod audit;
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::client::core::extent_map::FileMap;

@@ -15,19 +15,19 @@ use crate::types::Ino;
 /// The fields of a [`FileState`] that cannot be fetched from the monitors.
 #[derive(Debug, Default, Encode, Decode)]
 pub(super) struct FileRow {
-    is_referred: bool,
-    gone: bool,
-    failures: Failures,
-    replay_losses: u64,
+    pub(super) is_referred: bool,
+    pub(super) gone: bool,
+    pub(super) failures: Failures,
+    pub(super) replay_losses: u64,
 }
 
 #[derive(Debug, Encode, Decode)]
-struct HandleRow {
-    ino: Ino,
-    mode: OpenMode,
-    seen: u64,
-    replay_losses_seen: u64,
-    is_lost: bool,
+pub(super) struct HandleRow {
+    pub(super) ino: Ino,
+    pub(super) mode: OpenMode,
+    pub(super) seen: u64,
+    pub(super) replay_losses_seen: u64,
+    pub(super) is_lost: bool,
 }
 
 tables! {

@@ -223,6 +223,9 @@ impl Fs {
 }
 
 #[cfg(test)]
+mod audit;
+
+#[cfg(test)]
 impl Fs {
     pub(crate) fn session_id(&self) -> crate::types::SessionId {
         self.session.id()

@@ -17,7 +17,7 @@ use crate::wire::mutations::AttrChanges;
 tables!(Removed: Ino => Attr);
 
 pub(in crate::client) struct Removed {
-    inodes: Mutex<JournaledMap<Attr>>,
+    pub(super) inodes: Mutex<JournaledMap<Attr>>,
 }
 
 impl Removed {

@@ -10,6 +10,7 @@
 //! | [`data`] | unsaved data and attributes |
 //! | [`mutations`] | slots, deferred operations, and the effect of each reply |
 //! | [`requests`] | receipts, and the admission of requests after a restart |
+//! | `audit` | the simulator's comparison of each table with the live state |
 //!
 //! # Invariants
 //!
@@ -21,7 +22,7 @@
 //! process, and may be missing after the journal has overflowed.
 
 pub(super) mod data;
-pub(super) mod mutations;
+pub(crate) mod mutations;
 pub(crate) mod requests;
 mod rows;
 
@@ -49,7 +50,7 @@ const DEATHS_MAX: u64 = 5;
 ///
 /// An upgrade passes rows from one release to the next under their table's position in this list.
 /// So add a table only at the end, and expect it to be empty after an upgrade.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Table {
     // The session.
     Session,
@@ -335,3 +336,6 @@ macro_rules! tables {
     };
 }
 pub(crate) use tables;
+
+#[cfg(test)]
+pub(crate) mod audit;

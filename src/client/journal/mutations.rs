@@ -19,7 +19,7 @@ use crate::wire::locks::SetLock;
 use crate::wire::mutations::{Commit, Mutation, Op, PieceOutcome, Reply};
 
 #[derive(Debug, Encode, Decode)]
-enum SlotRow {
+pub(super) enum SlotRow {
     /// The slot's next number.
     Free(SlotSeq),
     InFlight(Box<InFlight>),

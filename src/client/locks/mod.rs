@@ -543,3 +543,6 @@ impl Drop for Granted {
         });
     }
 }
+
+#[cfg(test)]
+mod audit;

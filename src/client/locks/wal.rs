@@ -224,3 +224,18 @@ impl WalGuard {
         });
     }
 }
+
+#[cfg(test)]
+mod audit {
+    use crate::client::journal::audit::Audit;
+
+    impl super::WalGuard {
+        pub(crate) fn audit_marks(&self, audit: &mut Audit) {
+            audit.compare_map(&self.marks.lock());
+        }
+
+        pub(crate) fn audit_hazards(&self, audit: &mut Audit) {
+            audit.compare_map(&self.hazards.lock());
+        }
+    }
+}

@@ -34,8 +34,8 @@ const GENERATIONS: u64 = 1 << 40;
 pub(crate) struct SessionRow {
     pub(crate) session: SessionId,
     /// Rises with each process that takes the session over.
-    nonce: u128,
-    run_lock: String,
+    pub(super) nonce: u128,
+    pub(super) run_lock: String,
     /// The first generation of this process's pins.
     pub(crate) pins_from: u64,
     /// During a recovery, the last session in which the mount worked, and when its loss was

@@ -463,3 +463,6 @@ fn unexpected(response: &Response) -> Errno {
     log::error!("unexpected response from a monitor: {response:?}");
     Errno::Io
 }
+
+#[cfg(test)]
+mod audit;

@@ -25,3 +25,6 @@ pub(super) mod lost_found;
 pub(super) mod pipeline;
 pub(super) mod placer;
 mod replay;
+
+#[cfg(test)]
+mod audit;

@@ -52,6 +52,9 @@ pub(crate) const GIVES_WAY: &str = "history gives way";
 /// The marks that only a shortage of space reaches.
 const SHORTAGE: &[&str] = &[ASKS_FOR_SPACE, GIVES_WAY];
 
+/// No fault waits for this mark, which only shows that a check runs.
+pub(crate) const AUDITED: &str = "a journal is audited";
+
 /// All other marks.
 pub(crate) const MARKS: &[&str] = &[
     LEADS,
@@ -119,7 +122,11 @@ struct Mark {
 }
 
 pub(crate) fn all() -> impl Iterator<Item = &'static str> {
-    [UNSAVED, LOCK_DELEGATION, CHMOD_BURST, SHORTAGE, MARKS].into_iter().flatten().copied()
+    [UNSAVED, LOCK_DELEGATION, CHMOD_BURST, SHORTAGE, MARKS]
+        .into_iter()
+        .flatten()
+        .copied()
+        .chain([AUDITED])
 }
 
 fn listed(name: &str) -> &'static str {

@@ -159,6 +159,14 @@ impl Budget {
 }
 
 #[cfg(test)]
+impl Budgets {
+    pub(crate) fn reserved_volumes(&self, session: SessionId) -> Vec<VolumeId> {
+        let reserved = self.0.iter().filter(|(_, budget)| budget.reserved_for(session) > 0);
+        reserved.map(|(volume, _)| *volume).collect()
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

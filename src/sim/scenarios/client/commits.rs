@@ -8,6 +8,7 @@ use tokio::join;
 use super::harness::{Client, content, soon, until};
 use super::tap::{Stage, is_commit};
 use crate::client::fs::{Handle, Place};
+use crate::client::journal::mutations::Reservation;
 use crate::client::write::commit::{self, Ready};
 use crate::client::write::freeze::{StripeBuilder, Which};
 use crate::types::{Errno, Ino, VolumeId};
@@ -108,6 +109,8 @@ async fn a_piece_over_the_quota_does_not_keep_the_grant(client: &Client<'_>) {
         let _commit = client.tap.hold(Stage::Request, is_commit).await;
         let volume = client.saved(ino).volume;
         client.take_away(Op::Reserve(Reserve { volume, bytes: 0, ahead: 0 })).await;
+        // The mount does not know of this, so its journal must not know either.
+        client.fs.session.journal.put(volume.0, &Reservation(volume));
         client.use_up_quota(dir, 8192).await;
     };
     assert_eq!(join!(take_space, client.fs.sync_all()).1, Err(Errno::Io));

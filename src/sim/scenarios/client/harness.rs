@@ -27,6 +27,7 @@ use crate::env::sim::{SeededRandom, world};
 use crate::monitor::namespace::{grants, query};
 use crate::sim::cluster::{Cluster, Host};
 use crate::sim::faults::{Fault, Kind};
+use crate::sim::journal;
 use crate::sim::programs::{new_inode, stored};
 use crate::types::limits::BLOCK;
 use crate::types::{
@@ -86,6 +87,7 @@ impl<'a> Client<'a> {
             .await;
         let client = Self { cluster, fs: fs.unwrap(), tap, node, has_handed_over: false.into() };
         story(&client).await;
+        journal::audit(&client.fs);
         // A client that has handed its session over is muted for good.
         if !client.has_handed_over.load(Ordering::Relaxed) {
             client.evict().await;

@@ -25,6 +25,7 @@ mod deferral;
 mod handover;
 mod harness;
 mod janitor;
+mod journal;
 mod lock_delegations;
 mod locks;
 mod reading;
