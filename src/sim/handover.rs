@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::crash::Kept;
 use super::kernel::SimKernel;
@@ -22,7 +22,7 @@ use crate::env::sim::world;
 use crate::env::{is_killed, sometimes};
 use crate::wire::{decode_unbounded, encode_unbounded};
 
-/// How long calls are held back for one attempt.
+/// How long calls are held back for each step of an attempt.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The client that serves a mount.
@@ -48,22 +48,26 @@ pub(super) struct Serving {
 /// Saves and freezes a client, and returns its journal as its successor would receive it.
 pub(super) async fn freeze(fs: &Arc<Fs>) -> (Frozen<'_>, Dump) {
     let (frozen, dump) = fs.freeze().await;
-    (frozen, decode_unbounded(&encode_unbounded(&dump)).expect("it was encoded"))
+    (frozen, as_received(&dump))
+}
+
+fn as_received(dump: &Dump) -> Dump {
+    decode_unbounded(&encode_unbounded(dump)).expect("it was encoded")
 }
 
 impl Serving {
     /// Returns true if `new` has taken over. It sometimes fails at the last moment instead.
     pub(super) async fn hand_over(&self, old: &Arc<Fs>, new: &Arc<Fs>) -> bool {
         let _uncached = old.stop_kernel_caching().await;
-        let (_paused, (frozen, dump)) = loop {
-            let resting = async { (self.calls.write().await, freeze(old).await) };
-            match timeout(PAUSE_MAX, old.unless_recovering(resting)).await {
-                Ok(Some(rested)) => break rested,
-                Ok(None) | Err(_) => sleep(PAUSE_MAX).await,
+        let (_paused, frozen, dump) = loop {
+            let pause = async { Ok(self.calls.write().await) };
+            match old.pause_and_freeze(pause, PAUSE_MAX, PAUSE_MAX).await.expect("it cannot fail") {
+                Some(rested) => break rested,
+                None => sleep(PAUSE_MAX).await,
             }
         };
         sometimes!("a mount is frozen");
-        new.inherit(&dump, old.share_run_lock().expect("a descriptor")).await;
+        new.inherit(&as_received(&dump), old.share_run_lock().expect("a descriptor")).await;
         if is_killed() || world::get().disks.below(4) == 0 {
             return false;
         }

@@ -19,6 +19,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
+use tokio::time::timeout;
 
 use super::{Fs, Handle, Root, Started};
 use crate::client::config::View;
@@ -113,10 +114,27 @@ impl Fs {
         saving.await.ok();
     }
 
-    /// Runs `pause`, which holds the kernel's requests back, and cancels it if the mount has to
-    /// recover. A change that waited while the recovery lost something must fail, and the mount
-    /// recognizes such a change only if it arrives before the recovery ends.
-    pub(crate) async fn unless_recovering<T>(&self, pause: impl Future<Output = T>) -> Option<T> {
+    /// Runs `pause`, whose guard holds the kernel's requests back, and then [`Self::freeze`].
+    /// Returns `None` if either step takes too long, or if the mount has to recover.
+    pub(crate) async fn pause_and_freeze<Paused>(
+        self: &Arc<Self>,
+        pause: impl Future<Output = io::Result<Paused>>,
+        pause_timeout: Duration,
+        freeze_timeout: Duration,
+    ) -> io::Result<Option<(Paused, Frozen<'_>, Dump)>> {
+        let attempt = async {
+            let Ok(paused) = timeout(pause_timeout, pause).await else { return Ok(None) };
+            let paused = paused?;
+            let frozen = timeout(freeze_timeout, self.freeze()).await.ok();
+            Ok(frozen.map(|(frozen, dump)| (paused, frozen, dump)))
+        };
+        self.unless_recovering(attempt).await.unwrap_or(Ok(None))
+    }
+
+    /// Cancels `pause` if the mount has to recover. A change that waited while the recovery lost
+    /// something must fail, and the mount recognizes such a change only if it arrives before the
+    /// recovery ends.
+    async fn unless_recovering<T>(&self, pause: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             _ = self.session.when(Contact::is_recovering) => None,

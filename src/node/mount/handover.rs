@@ -115,12 +115,8 @@ async fn come_to_rest<'a>(
 ) -> anyhow::Result<(Paused, Frozen<'a>, Dump)> {
     let mut patience = CALLS_TIMEOUT;
     loop {
-        if let Ok(Some(paused)) = timeout(patience, fs.unless_recovering(mount.pause())).await {
-            let paused = paused?;
-            let freezing = fs.unless_recovering(fs.freeze());
-            if let Ok(Some((frozen, dump))) = timeout(STEP_TIMEOUT, freezing).await {
-                return Ok((paused, frozen, dump));
-            }
+        if let Some(rested) = fs.pause_and_freeze(mount.pause(), patience, STEP_TIMEOUT).await? {
+            return Ok(rested);
         }
         patience += patience / 2;
         // Programs make progress meanwhile. The next pause should find the cluster working.
