@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tokio::join;
 use tokio::time::sleep;
 
-use super::{Content, READ_WRITE, ROOT, TRANSFER_MAX, content, must_be_parked, read_path};
+use super::{Content, READ_WRITE, ROOT, TRANSFER_MAX, content, must_be_parked, read_path, stored};
 use crate::client::Fs;
-use crate::client::fs::Place;
+use crate::client::fs::{Place, SetAttr};
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::sim::checker::Checker;
@@ -25,12 +26,17 @@ use crate::sim::choices::pick;
 use crate::sim::cluster::Mount;
 use crate::sim::crash::Thread;
 use crate::sim::history::{Fate, History, Span};
+use crate::types::limits::BLOCK;
 use crate::types::{Errno, Ino};
 use crate::wire::mutations::RenameMode;
 
 const SIZES: [u64; 4] = [100, 10_000, 100_000, 400_000];
 /// A removed file stays open for up to this long, so that a fault can meet an orphan.
 const ORPHAN_MS: u64 = 3000;
+/// After this time, written data is on the servers, and its commit still waits for a batch.
+const BEFORE_COMMIT: Duration = Duration::from_secs(1);
+/// Storing and committing a small file usually takes less time than this.
+const COMMIT_MS: u64 = 30;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(in crate::sim) enum Step {
@@ -46,12 +52,21 @@ pub(in crate::sim) enum Step {
     Bind,
     /// Writes a temporary file, and renames it over a saved one without an fsync, as rsync does.
     Replace,
+    /// Stores a file, and changes its mode while another thread syncs it.
+    Install,
 }
 
 const READS: &[Step] = &[Step::Verify, Step::Orphan, Step::Bind];
 pub(super) const ALWAYS: &[Step] = &[Step::Store, Step::Store, Step::Verify];
-pub(super) const OPTIONAL: &[Step] =
-    &[Step::StoreAndSync, Step::Clone, Step::Remove, Step::Orphan, Step::Bind, Step::Replace];
+pub(super) const OPTIONAL: &[Step] = &[
+    Step::StoreAndSync,
+    Step::Clone,
+    Step::Remove,
+    Step::Orphan,
+    Step::Bind,
+    Step::Replace,
+    Step::Install,
+];
 
 pub(in crate::sim) struct Archive<'a> {
     pub(super) history: History<'a>,
@@ -117,6 +132,7 @@ impl<'a> Archive<'a> {
         match pick(&self.random, steps) {
             Step::Store => self.store(mount, false).await,
             Step::StoreAndSync => self.store(mount, true).await,
+            Step::Install => self.install(mount).await,
             Step::Verify if !all.is_empty() => {
                 _ = self.verify(mount, pick(&self.random, &all)).await;
             }
@@ -185,14 +201,63 @@ impl<'a> Archive<'a> {
         }
     }
 
+    async fn install(&self, mount: &Mount) {
+        let (number, bytes) = (self.next_number(), SIZES[0] as usize);
+        let delay = Duration::from_millis(self.random.below(COMMIT_MS));
+        let is_setuid = self.random.below(3) == 0;
+        let mode = if is_setuid { 0o4755 } else { 0o755 };
+        let is_saved = |ino| stored(self.history.cluster, ino).is_some_and(|it| it.mode == mode);
+        let install = async |thread: &Thread<'_>| {
+            let (ino, handle) = thread.create(ROOT, self.dir, number.to_string()).await?;
+            let fsync = move |fs: Arc<Fs>| async move { fs.fsync(handle).await };
+            let chmod = |mode| {
+                let changes = SetAttr { mode: Some(mode), ..SetAttr::default() };
+                thread.request(move |fs| async move { fs.setattr(ino, changes).await })
+            };
+            let late_chmod = async {
+                sleep(delay).await;
+                // Setuid is never deferred.
+                chmod(mode).await.map(|_| !is_setuid || is_saved(ino))
+            };
+            let installed = async {
+                thread.write(handle, Place::At(0), content(number, 0..bytes), false).await?;
+                chmod(0o600).await?;
+                let (synced, changed) = join!(thread.request(fsync), late_chmod);
+                let is_in_time = synced.and(changed)?;
+                thread.request(fsync).await.map(|()| (ino, is_in_time && is_saved(ino)))
+            };
+            let installed = installed.await;
+            thread.release(handle).await;
+            installed
+        };
+        let what = format!("install {number} with the mode {mode:o}");
+        let (span, installed) = self.history.calls(mount, what, self.full, install).await;
+        let Some(Ok((ino, has_mode))) = installed else { return };
+        if !has_mode {
+            self.history.fail(Checker::Names, span.ended, "the file's mode was not saved in time");
+        }
+        let file = Stored { ino, origin: number, bytes, unsaved_on: None };
+        self.files.borrow_mut().insert(number, file);
+    }
+
     async fn replace(&self, mount: &Mount, number: u64) {
         let old = self.take(number);
         let (dir, temporary) = (self.dir, self.next_number());
         let new = content(temporary, 0..8 + self.random.below(pick(&self.random, &SIZES)) as usize);
         let (data, from, to) = (new.clone(), temporary.to_string(), number.to_string());
+        // A pause after the first block divides the file into two commits.
+        let may_pause = self.history.bound.is_none() && new.len() > BLOCK as usize;
+        let head = if may_pause { pick(&self.random, &[0, BLOCK as usize]) } else { 0 };
         let replace = async |thread: &Thread<'_>| {
-            let (_, handle) = thread.create(ROOT, dir, from.clone()).await?;
-            let written = thread.write(handle, Place::At(0), data, false).await;
+            let (ino, handle) = thread.create(ROOT, dir, from.clone()).await?;
+            let written = async {
+                if head > 0 {
+                    thread.write(handle, Place::At(0), data.slice(..head), false).await?;
+                    sleep(BEFORE_COMMIT).await;
+                }
+                thread.write(handle, Place::At(head as u64), data.slice(head..), false).await
+            };
+            let written = written.await;
             let closed =
                 thread.request(move |fs| async move { fs.flush(handle, false).await }).await;
             thread.release(handle).await;
@@ -200,7 +265,7 @@ impl<'a> Archive<'a> {
             let rename = move |fs: Arc<Fs>| async move {
                 fs.rename(dir, from.as_bytes(), dir, to.as_bytes(), RenameMode::Replace).await
             };
-            thread.request(rename).await
+            join!(thread.request(rename), self.watch_replacement(old.ino, ino, data.len())).0
         };
         let what = format!("replace {number} with {} bytes, written as {temporary}", new.len());
         let contents = match self.history.calls(mount, what, self.full, replace).await.1 {
@@ -209,6 +274,19 @@ impl<'a> Archive<'a> {
             None => vec![old.content(), new],
         };
         self.replaced.borrow_mut().insert(number, contents);
+    }
+
+    /// Checks for a moment that the old file keeps its name until the new one has all its bytes.
+    async fn watch_replacement(&self, old: Ino, new: Ino, bytes: usize) {
+        for _ in 0..COMMIT_MS {
+            let [old, new] = [old, new].map(|ino| stored(self.history.cluster, ino));
+            if old.is_none_or(|old| old.nlink == 0) && new.is_some_and(|it| it.size < bytes as u64)
+            {
+                let why = "a rename has overtaken a part of its file";
+                self.history.fail(Checker::Content, self.history.now(), why);
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
     }
 
     async fn copy(&self, mount: &Mount, of: u64) {

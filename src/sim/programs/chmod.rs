@@ -60,9 +60,11 @@ pub(in crate::sim) enum Step {
     Remove,
     /// Two mounts with deferred operations change each other's delegated directories.
     Cross,
+    /// A chmod of a new file, whose delegated directory has left the mount's subtree.
+    Outside,
 }
 
-pub(super) const ALWAYS: &[Step] = &[Step::Observe, Step::Cross];
+pub(super) const ALWAYS: &[Step] = &[Step::Observe, Step::Cross, Step::Outside];
 pub(super) const OPTIONAL: &[Step] = &[Step::Unlink, Step::Snapshot, Step::Remove];
 
 pub(in crate::sim) struct Chmod<'a> {
@@ -114,6 +116,11 @@ impl<'a> Chmod<'a> {
         let may_change = !self.history.cluster.only_reads(&other);
         if step == Step::Cross {
             return self.cross([mount, may_change.then_some(&other)?]).await;
+        }
+        // Only the root volume reaches beyond the subtrees. Elsewhere this step is an `Observe`.
+        if step == Step::Outside && mount.setup.has_subtree && self.volume.is_none() {
+            let may_move = may_change && !other.setup.has_subtree;
+            return self.change_outside(mount, may_move.then_some(&other)?).await;
         }
         let burst = Rc::new(self.create_files(mount).await?);
         let (top, ino, has_link) = (self.top, burst.files[0], step == Step::Unlink && may_change);
@@ -311,6 +318,29 @@ impl<'a> Chmod<'a> {
             self.call(mounts[side], what, change).await.map(drop)
         });
         join_all(sides).await.into_iter().collect()
+    }
+
+    async fn change_outside(&self, mount: &Mount, mover: &Mount) -> Option<()> {
+        let (top, number) = (self.top, self.last_number.replace(self.last_number.get() + 1));
+        let outer = self.make(mover, top, number.to_string(), FileKind::Directory).await?.1.ino;
+        let inner = self.make(mount, outer, "inner".to_owned(), FileKind::Directory).await?.1.ino;
+        let rename = move |fs: Arc<Fs>| async move {
+            let (from, to) = (number.to_string(), format!("{number}-from-{top}"));
+            fs.rename(top, from.as_bytes(), Ino::ROOT, to.as_bytes(), RenameMode::NoReplace).await
+        };
+        self.call(mover, format!("move {outer} out"), rename).await?;
+        let make = move |fs: Arc<Fs>| async move {
+            fs.make(ROOT, inner, b"file", new_inode(FileKind::Regular)).await.map(|attr| attr.ino)
+        };
+        // A replay cannot create the file outside the subtree, so it may be missing.
+        let refusals = &[Errno::AccessDenied, Errno::Stale];
+        let what = format!("create a file in {inner}");
+        let ino = self.history.call(mount, what, refusals, make).await.1?.ok()?;
+        let chmod = move |fs: Arc<Fs>| async move {
+            fs.setattr(ino, SetAttr { mode: Some(0o4755), ..SetAttr::default() }).await.map(drop)
+        };
+        self.history.call(mount, format!("give setuid to {ino}"), refusals, chmod).await.1?.ok()?;
+        self.fail(Checker::Names, "a mount has changed a file outside its subtree")
     }
 
     async fn make_directory(&self, mount: &Mount) -> Option<(Span, Attr)> {

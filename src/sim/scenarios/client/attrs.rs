@@ -30,6 +30,8 @@ stories! { dirty_attributes_reach_the_monitors_in_order:
     a_late_rename_reply_does_not_restore_old_attributes,
     a_late_reply_does_not_hide_a_later_chmod,
     attributes_of_committed_content_are_saved_at_once,
+    special_mode_bits_are_saved_at_once,
+    a_chmod_during_the_first_commit_is_saved,
     a_chmod_that_keeps_a_new_files_mode_is_sent_later,
     the_holder_looks_up_a_committed_file_without_asking,
     a_lookup_finds_the_file_that_replaced_the_one_in_its_outdated_reply,
@@ -212,6 +214,32 @@ async fn attributes_of_committed_content_are_saved_at_once(client: &Client<'_>) 
     client.fs.fsync(handle).await.unwrap();
     client.write(handle, 6, b"more").await;
     client.fs.setattr(ino, chmod(0o200)).await.unwrap();
+    assert_eq!(client.saved(ino).mode, 0o200);
+}
+
+/// A replay could give setuid to a file whose owner another mount has changed.
+async fn special_mode_bits_are_saved_at_once(client: &Client<'_>) {
+    for mode in [0o4755, 0o2755, 0o1755] {
+        let (ino, _) = unpack(client).await;
+        client.set_mode(ino, mode).await.unwrap();
+        assert_eq!(client.saved(ino).mode, mode);
+    }
+}
+
+/// The commit's reply marks all dirty attributes as saved.
+async fn a_chmod_during_the_first_commit_is_saved(client: &Client<'_>) {
+    let (ino, handle) = unpack(client).await;
+    let reply = client.tap.hold(Stage::Reply, is_commit);
+    let change = async {
+        let reply = reply.await;
+        let deliver = async move {
+            sleep(Duration::from_millis(100)).await;
+            drop(reply);
+        };
+        join!(client.set_mode(ino, 0o200), deliver).0
+    };
+    assert_eq!(join!(change, client.fs.fsync(handle)), (Ok(()), Ok(())));
+    client.close(ino, handle).await;
     assert_eq!(client.saved(ino).mode, 0o200);
 }
 

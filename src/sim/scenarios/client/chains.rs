@@ -7,11 +7,16 @@ use futures::future::BoxFuture;
 use tokio::join;
 use tokio::time::timeout;
 
-use super::harness::{Client, soon};
+use super::harness::{Client, calm_down, soon};
 use super::tap::{Stage, is_chain};
 use crate::client::Fs;
 use crate::client::fs::{Prepare, SetAttr};
-use crate::types::{Errno, Ino};
+use crate::sim::cluster::Shape;
+use crate::sim::mount_setup::MountSetup;
+use crate::sim::programs::{ROOT, new_inode};
+use crate::sim::run::scenario;
+use crate::sim::setup;
+use crate::types::{Errno, FileKind, Ino};
 use crate::wire::metadata::Response;
 use crate::wire::mutations::{AttrChanges, Op, RenameMode};
 
@@ -103,4 +108,29 @@ async fn an_eviction_neither_loses_nor_repeats_a_truncation(client: &Client<'_>)
             (size, size)
         );
     }
+}
+
+/// The first link creates the file, so the leader cannot tell from the second where it is.
+#[test]
+fn a_chain_changes_no_new_file_outside_the_subtree() {
+    scenario(Shape::SMALL, async |cluster| {
+        let restricted = MountSetup { has_subtree: true, ..MountSetup::default() };
+        let home = setup::apply(cluster, &[MountSetup::default(), restricted]).await.unwrap();
+        calm_down(cluster).await;
+        Client::with_policy_of(cluster, "mount-2", "restricted", async |client| {
+            let (other, directory) = (client.other(), || new_inode(FileKind::Directory));
+            let outer = other.fs.make(ROOT, home, b"outer", directory()).await.unwrap().ino;
+            let inner = client.fs.make(ROOT, outer, b"inner", directory()).await.unwrap().ino;
+            let ino = client.make_deferred(inner, "file").await;
+            let chain = client.tap.hold(Stage::Request, is_chain);
+            let move_out = async {
+                let _chain = chain.await;
+                other.fs.rename(home, b"outer", Ino::ROOT, b"outer", RenameMode::Replace).await
+            };
+            let both = soon(async { join!(move_out, client.set_mode(ino, 0o4755)) }).await;
+            assert_eq!(both, (Ok(()), Err(Errno::AccessDenied)));
+            assert_eq!(client.saved(ino).mode, 0o755);
+        })
+        .await;
+    });
 }

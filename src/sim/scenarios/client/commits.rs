@@ -30,7 +30,7 @@ stories! { refused_commits_are_repeated_or_reported:
 
 impl Client<'_> {
     /// Overwrites a file's first block with `seq`, and stores it in a stripe of that number.
-    async fn place(&self, ino: Ino, handle: Handle, seq: u8) -> Ready {
+    pub(super) async fn place(&self, ino: Ino, handle: Handle, seq: u8) -> Ready {
         self.write(handle, 0, &[seq; 4096]).await;
         let file = self.fs.files.get(ino);
         let mut stripe = StripeBuilder::new(seq.into(), Which::Urgent, VolumeId::ROOT);
@@ -43,7 +43,7 @@ impl Client<'_> {
     }
 
     /// Commits stripes, and checks that none has to be placed again.
-    async fn commit(&self, stripes: Vec<Ready>) {
+    pub(super) async fn commit(&self, stripes: Vec<Ready>) {
         assert!(commit::send(&self.fs.session, &self.fs.flusher, stripes).await.is_empty());
     }
 

@@ -1,7 +1,10 @@
 //! Scenarios in which a mount decides a file's locks itself.
 
+use std::time::Duration;
+
 use futures::future::{Either, select};
 use tokio::join;
+use tokio::time::sleep;
 
 use super::harness::{Client, soon, waits};
 use super::tap::{Held, Stage, ops};
@@ -10,6 +13,7 @@ use crate::client::fs::{Handle, Lock};
 use crate::monitor::namespace::locks;
 use crate::tools::activity::who::Who;
 use crate::types::LockMode::{Exclusive, Shared};
+use crate::types::limits::DELEGATED_LOCKS_MAX;
 use crate::types::{Errno, Ino, LockOwner};
 use crate::wire::activity::Scope;
 use crate::wire::metadata::Request;
@@ -18,6 +22,8 @@ use crate::wire::mutations::Op;
 stories! { delegated_locks_behave_like_ordinary_ones:
     a_lock_call_waits_for_the_deferred_operations,
     getlk_finds_the_locks_of_a_delegation,
+    a_busy_mount_stops_granting_locks_when_it_is_cut_off,
+    locks_that_outgrow_a_delegation_are_kept,
     who_shows_delegated_locks_once_and_recalls_nothing,
     a_recall_may_overtake_the_delegation,
     a_deadlock_across_delegated_files_is_detected,
@@ -99,6 +105,32 @@ async fn getlk_finds_the_locks_of_a_delegation(client: &Client<'_>) {
     }
     client.tap.is_paused.send_replace(false);
     assert_eq!(client.locked_up_to(ino).await, Some(2));
+}
+
+/// The calls keep the delegation from being returned as idle.
+async fn a_busy_mount_stops_granting_locks_when_it_is_cut_off(client: &Client<'_>) {
+    let ((_, handle), lock) = (client.delegated().await, byte(5, 1, Exclusive));
+    client.tap.is_paused.send_replace(true);
+    while client.fs.session.shared_term().is_some() {
+        soon(client.try_lock(handle, lock)).await.unwrap();
+        soon(client.try_lock(handle, Lock { mode: None, ..lock })).await.unwrap();
+        sleep(Duration::from_millis(300)).await;
+    }
+    let mut call = Box::pin(client.try_lock(handle, lock));
+    waits(&mut call).await;
+    client.tap.is_paused.send_replace(false);
+    soon(call).await.unwrap();
+}
+
+/// The monitors refuse the return of a delegation that has too many locks.
+async fn locks_that_outgrow_a_delegation_are_kept(client: &Client<'_>) {
+    let (ino, handle) = client.delegated().await;
+    for number in 0..DELEGATED_LOCKS_MAX as u64 {
+        client.try_lock(handle, byte(4 + 2 * number, 1, Exclusive)).await.unwrap();
+    }
+    client.fs.locks.return_delegations().await;
+    let stored = client.cluster.newest(|state| locks::of(state, ino)).unwrap();
+    assert_eq!(stored.count(), DELEGATED_LOCKS_MAX + 1);
 }
 
 async fn a_recall_may_overtake_the_delegation(client: &Client<'_>) {

@@ -5,6 +5,7 @@ use tokio::join;
 use super::commits::TOO_OFTEN;
 use super::harness::{Client, soon, until, waits};
 use super::tap::{Stage, is_chain, is_commit, ops};
+use crate::client::write::commit::Ready;
 use crate::types::{Errno, Ino};
 use crate::wire::metadata::Request;
 use crate::wire::mutations::{Op, RenameMode};
@@ -18,6 +19,9 @@ stories! { a_replacing_rename_follows_its_commit:
     a_waiting_rename_delays_no_commit,
     a_chained_rename_whose_reply_is_lost_is_applied_once,
     a_chained_rename_survives_an_eviction,
+    a_rename_stays_out_of_an_earlier_commit,
+    a_rename_fails_if_an_earlier_stripe_is_lost,
+    a_waiting_rename_fails_if_the_replay_loses_another_file,
 }
 
 /// A closed file with unsaved data, and the saved file that it is about to replace.
@@ -49,6 +53,16 @@ impl<'a> Replacement<'a> {
     /// Another mount has a lease on the old file, so the rename is not tried as a part of a chain.
     async fn watched(client: &'a Client<'a>) -> Self {
         Self::prepare(client, true).await
+    }
+
+    /// Rewrites the new file twice, and returns the two stripes, which only the story commits.
+    async fn place_two_stripes(&self) -> [Ready; 2] {
+        let client = self.client;
+        let ino = client.fs.lookup(self.dir, b"new").await.unwrap().ino;
+        let handle = client.open(ino).await;
+        let stripes = [client.place(ino, handle, 101).await, client.place(ino, handle, 102).await];
+        client.fs.release(handle).await;
+        stripes
     }
 
     async fn rename(&self) -> Result<(), Errno> {
@@ -135,4 +149,39 @@ async fn a_waiting_rename_delays_no_commit(client: &Client<'_>) {
         soon(client.synced(b"other")).await;
     };
     assert_eq!(join!(sync, files.rename()).1, Ok(()));
+}
+
+/// A crash between the two commits would otherwise leave neither the old content nor the new.
+async fn a_rename_stays_out_of_an_earlier_commit(client: &Client<'_>) {
+    let files = Replacement::new(client).await;
+    let [first, last] = files.place_two_stripes().await;
+    let old = client.fs.lookup(files.dir, b"old").await.unwrap().ino;
+    let mut rename = Box::pin(files.rename());
+    waits(&mut rename).await;
+    client.commit(vec![first]).await;
+    assert_eq!(client.stored(old).map(|attr| attr.nlink), Some(1), "the old file has its name");
+    assert_eq!(join!(client.commit(vec![last]), rename).1, Ok(()));
+    files.check(&[102; 4096]).await;
+}
+
+async fn a_rename_fails_if_an_earlier_stripe_is_lost(client: &Client<'_>) {
+    let files = Replacement::new(client).await;
+    let [first, last] = files.place_two_stripes().await;
+    let mut rename = Box::pin(files.rename());
+    waits(&mut rename).await;
+    client.fs.flusher.lose(&first.frozen, Errno::Io).await;
+    assert_eq!(join!(client.commit(vec![last]), rename).1, Err(Errno::Io));
+    files.check(b"old").await;
+}
+
+/// The lost file may be a backup of the file that the rename would replace.
+async fn a_waiting_rename_fails_if_the_replay_loses_another_file(client: &Client<'_>) {
+    let ((backup, handle), files) = (client.create().await, Replacement::new(client).await);
+    let _uncommitted = files.place_two_stripes().await;
+    let mut rename = Box::pin(files.rename());
+    waits(&mut rename).await;
+    client.write(handle, 0, b"old").await;
+    client.evict_and(client.other().truncate(backup, 0)).await;
+    assert_eq!(join!(client.fs.session.renew(), soon(rename)).1, Err(Errno::Io));
+    files.check(b"old").await;
 }
