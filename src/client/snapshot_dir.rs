@@ -363,6 +363,7 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
         | Op::ReturnInodes
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
         | Op::Cancel

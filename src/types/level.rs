@@ -102,6 +102,8 @@ pub(crate) const LASTING_DRAIN_LEVEL: u32 = 6;
 pub(crate) const SUBTREE_LEVEL: u32 = 6;
 /// Nodes that shut down together wait for each other's mounts.
 pub(crate) const SHUTDOWN_LEVEL: u32 = 6;
+/// The monitors remember ended locks, and a returning mount can reclaim them.
+pub(crate) const COURTESY_LEVEL: u32 = 6;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -109,6 +109,11 @@ impl LockMode {
     pub fn excludes(self, other: Self) -> bool {
         self == Self::Exclusive || other == Self::Exclusive
     }
+
+    /// Returns true if this mode is at least as strong as `other`.
+    pub(crate) fn includes(self, other: Self) -> bool {
+        self == Self::Exclusive || other == Self::Shared
+    }
 }
 
 impl LockRequest {
@@ -126,7 +131,12 @@ impl HeldRanges {
     /// Locks a range, replacing any existing locks within it, or unlocks it if `mode` is `None`.
     pub fn set(&mut self, range: LockRange, mode: Option<LockMode>) {
         let mut parts: Vec<_> = mode.map(|mode| (range, mode)).into_iter().collect();
-        for (held, mode) in self.0.drain(..) {
+        // Only the locks that overlap or adjoin the range can change.
+        let first = self.0.partition_point(|(held, _)| held.end < range.start.saturating_sub(1));
+        let count =
+            self.0[first..].partition_point(|(it, _)| it.start.saturating_sub(1) <= range.end);
+        let behind = self.0.split_off(first + count);
+        for (held, mode) in self.0.drain(first..) {
             parts.extend(held.outside(range).map(|part| (part, mode)));
         }
         parts.sort_unstable_by_key(|(part, _)| part.start);
@@ -138,6 +148,7 @@ impl HeldRanges {
                 _ => self.0.push((part, mode)),
             }
         }
+        self.0.extend(behind);
     }
 
     /// Returns the locked parts of `range`, in ascending order.

@@ -6,7 +6,8 @@ use std::fmt;
 use bincode::{Decode, Encode};
 
 use super::{
-    Conflict, Errno, HeldRanges, Ino, LockKind, LockOwner, LockRange, LockRequest, SessionId,
+    Conflict, Errno, HeldRanges, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest,
+    SessionId,
 };
 
 /// One entry for each owner and kind of lock.
@@ -104,9 +105,22 @@ impl LockTable {
         self.0.iter().map(|holder| holder.session)
     }
 
-    /// Drops a session's locks, and returns true if it had any.
-    pub(crate) fn drop_session(&mut self, session: SessionId) -> bool {
-        self.0.extract_if(.., |holder| holder.session == session).count() > 0
+    /// Returns the parts of its owner's locks that a request would release or downgrade.
+    pub(crate) fn ended_by(
+        &self,
+        session: SessionId,
+        request: &LockRequest,
+    ) -> impl Iterator<Item = (LockRange, LockMode)> {
+        let LockRequest { kind, owner, range, mode, .. } = *request;
+        let own =
+            self.0.iter().find(|it| (it.session, it.owner, it.kind) == (session, owner, kind));
+        let parts = own.into_iter().flat_map(move |holder| holder.ranges.within(range));
+        parts.filter(move |(_, held)| mode.is_none_or(|mode| !mode.includes(*held)))
+    }
+
+    /// Removes a session's locks, and returns them.
+    pub(crate) fn take_session(&mut self, session: SessionId) -> Self {
+        Self(self.0.extract_if(.., |holder| holder.session == session).collect())
     }
 
     /// Returns the number of locks.

@@ -202,6 +202,10 @@ pub enum Op {
     /// Like [`Hold`](Self::Hold), in order to set the attributes of the directory and its files. It
     /// is also allowed with a subtree or a file quota. Level 5.
     HoldAttrs { dir: Ino },
+    /// Replace the session's locks on a file with the listed locks that are intact: this mount has
+    /// had them, and no other mount has taken a conflicting lock since. They are set in order,
+    /// unless the file was freed. It never waits. Answered by [`Reply::Taken`]. Level 6.
+    Reclaim { ino: Ino, locks: Vec<LockRequest> },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
@@ -549,6 +553,8 @@ pub enum Reply {
     HeldUnderQuota(Attr),
     /// The number of inodes that were added to the reservation. It is zero near the limit.
     InodesReserved(u64),
+    /// The indexes of the locks in an [`Op::Reclaim`] that are not intact, in ascending order.
+    Taken(Vec<u32>),
 }
 
 impl Reply {

@@ -12,8 +12,8 @@ use super::deferred_ops::DeferredOp;
 use super::locks::SetLock;
 use super::mutations::{Create, Op, Rename, RenameMode};
 use crate::types::level::{
-    ALL_DEFER_LEVEL, CANCEL_LEVEL, CLONE_VERSION_LEVEL, LOCK_DELEGATIONS_LEVEL, REDO_ATTRS_LEVEL,
-    WHITEOUT_LEVEL,
+    ALL_DEFER_LEVEL, CANCEL_LEVEL, CLONE_VERSION_LEVEL, COURTESY_LEVEL, LOCK_DELEGATIONS_LEVEL,
+    REDO_ATTRS_LEVEL, WHITEOUT_LEVEL,
 };
 use crate::types::{Ino, LockRequest};
 
@@ -35,6 +35,7 @@ impl Op {
             Self::ReserveInodes { .. } | Self::ReturnInodes | Self::HoldAttrs { .. } => {
                 ALL_DEFER_LEVEL
             }
+            Self::Reclaim { .. } => COURTESY_LEVEL,
             Self::Create(_)
             | Self::TmpFile(_)
             | Self::Link { .. }
@@ -100,6 +101,7 @@ impl Op {
             | Self::CloneVersion { .. }
             | Self::HoldLocks { .. }
             | Self::ReturnLocks { .. }
+            | Self::Reclaim { .. }
             | Self::ReserveInodes { .. }
             | Self::ReturnInodes
             | Self::HoldAttrs { .. } => Vec::new(),
@@ -141,6 +143,7 @@ impl Op {
             | Self::CloneVersion { .. }
             | Self::HoldLocks { .. }
             | Self::ReturnLocks { .. }
+            | Self::Reclaim { .. }
             | Self::ReserveInodes { .. }
             | Self::ReturnInodes
             | Self::HoldAttrs { .. } => false,
@@ -183,6 +186,7 @@ impl Op {
             | Self::CloneVersion { .. }
             | Self::HoldLocks { .. }
             | Self::ReturnLocks { .. }
+            | Self::Reclaim { .. }
             | Self::ReserveInodes { .. }
             | Self::ReturnInodes
             | Self::HoldAttrs { .. } => None,
@@ -225,6 +229,7 @@ impl Op {
             | Self::CloneVersion { .. }
             | Self::HoldLocks { .. }
             | Self::ReturnLocks { .. }
+            | Self::Reclaim { .. }
             | Self::ReserveInodes { .. }
             | Self::ReturnInodes => None,
         }
@@ -272,6 +277,7 @@ impl Op {
             | Self::RedoAttrs(_)
             | Self::HoldLocks { .. }
             | Self::ReturnLocks { .. }
+            | Self::Reclaim { .. }
             | Self::ReserveInodes { .. }
             | Self::ReturnInodes
             | Self::HoldAttrs { .. } => Vec::new(),
@@ -314,6 +320,7 @@ impl Op {
             | Self::CloneVersion { .. }
             | Self::HoldLocks { .. }
             | Self::ReturnLocks { .. }
+            | Self::Reclaim { .. }
             | Self::ReserveInodes { .. }
             | Self::ReturnInodes
             | Self::HoldAttrs { .. } => &[],
@@ -338,6 +345,7 @@ impl Op {
             | Self::ReturnInodes
             | Self::Cancel => true,
             Self::Lock(lock) => lock.request.mode.is_none(),
+            Self::Reclaim { locks, .. } => locks.is_empty(),
             Self::Create(_)
             | Self::TmpFile(_)
             | Self::Link { .. }

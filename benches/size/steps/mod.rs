@@ -42,6 +42,8 @@ pub(crate) enum Step {
     Lost,
     /// Do nothing for a minute, while the servers probe their disks and the leader pings them.
     Idle,
+    /// Lock one file for every 100 stripes, unmount, and let the leader forget those locks.
+    Courtesy,
     /// Append to a log, run `find`, and read the disk image.
     Workloads,
     /// Drain a server, alone and beside a log.
@@ -83,6 +85,7 @@ impl Step {
             Self::Degraded => degraded::run,
             Self::Lost => degraded::lost,
             Self::Idle => workloads::idle,
+            Self::Courtesy => workloads::courtesy,
             Self::Workloads => workloads::run,
             Self::Drain => drain::run,
             Self::Throttled => drain::throttled,

@@ -1,6 +1,6 @@
 //! Measures an idle cluster and ordinary programs.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::Write;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -14,6 +14,8 @@ use crate::opens::Watch;
 use crate::report::{Growth, shards_per_server};
 
 const IDLE_TIME: Duration = Duration::from_secs(60);
+/// The leader searches for expired courtesy records once a minute.
+const COURTESY_TIME: Duration = Duration::from_secs(65);
 const LOG_TIME: Duration = Duration::from_secs(30);
 /// On an idle disk, the scrub also reads every shard in full once in this many seconds.
 const SCRUB_PERIOD_S: f64 = 20.0 * 86_400.0;
@@ -28,6 +30,21 @@ pub(super) fn idle(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     let per_second = HEADS_PER_SECOND + shards_per_server(bench.stripes) / SCRUB_PERIOD_S;
     let most = per_second * (figures.get("wall s") + 2.0);
     bench.require("idle: shards that the scrub opened", figures.get("shards opened"), most);
+    Ok(())
+}
+
+pub(super) fn courtesy(bench: &mut Bench<'_>) -> anyhow::Result<()> {
+    let path = bench.cluster.dir.join("mnt/lock");
+    let files = bench.stripes / 100;
+    bench.measure("lock files, and forget the locks", Growth::Linear, |cluster, _| {
+        for _ in 0..files {
+            File::create(&path)?.lock()?;
+            fs::remove_file(&path)?;
+        }
+        cluster.remount()?;
+        sleep(COURTESY_TIME);
+        Ok(())
+    })?;
     Ok(())
 }
 

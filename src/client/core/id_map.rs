@@ -95,6 +95,7 @@ impl IdMap {
                 | Op::CloneVersion { .. }
                 | Op::HoldLocks { .. }
                 | Op::ReturnLocks { .. }
+                | Op::Reclaim { .. }
                 | Op::ReserveInodes { .. }
                 | Op::ReturnInodes
                 | Op::HoldAttrs { .. } => {}
@@ -159,6 +160,7 @@ impl IdMap {
                 Reply::Done
                 | Reply::Held { .. }
                 | Reply::Locks(_)
+                | Reply::Taken(_)
                 | Reply::InodesReserved(_)
                 | Reply::Committed(_)
                 | Reply::Relocated { .. }

@@ -56,6 +56,7 @@ impl Unanswered {
                 | Op::CloneVersion { .. }
                 | Op::HoldLocks { .. }
                 | Op::ReturnLocks { .. }
+                | Op::Reclaim { .. }
                 | Op::ReserveInodes { .. }
                 | Op::ReturnInodes
                 | Op::HoldAttrs { .. } => {}

@@ -317,6 +317,7 @@ impl DeferredOps {
             | Op::CloneVersion { .. }
             | Op::HoldLocks { .. }
             | Op::ReturnLocks { .. }
+            | Op::Reclaim { .. }
             | Op::ReserveInodes { .. }
             | Op::ReturnInodes
             | Op::HoldAttrs { .. } => {}
@@ -398,6 +399,7 @@ impl DeferredOps {
                 | Op::CloneVersion { .. }
                 | Op::HoldLocks { .. }
                 | Op::ReturnLocks { .. }
+                | Op::Reclaim { .. }
                 | Op::ReserveInodes { .. }
                 | Op::ReturnInodes,
                 _,
@@ -544,6 +546,7 @@ fn busy_by(op: &Op) -> Vec<Busy> {
         | Op::CloneVersion { .. }
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::ReserveInodes { .. }
         | Op::ReturnInodes
         | Op::HoldAttrs { .. } => {}

@@ -69,7 +69,10 @@ impl InFlight {
     #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub(crate) fn affects_no_rows(&self) -> bool {
         match self.op {
-            Op::ReturnLocks { .. } | Op::ReturnInodes | Op::Accessed { .. } => true,
+            Op::ReturnLocks { .. }
+            | Op::Reclaim { .. }
+            | Op::ReturnInodes
+            | Op::Accessed { .. } => true,
             Op::Create(_)
             | Op::TmpFile(_)
             | Op::Link { .. }
@@ -274,6 +277,7 @@ impl Rows {
                 | Op::CloneVersion { .. }
                 | Op::HoldLocks { .. }
                 | Op::ReturnLocks { .. }
+                | Op::Reclaim { .. }
                 | Op::ReserveInodes { .. }
                 | Op::ReturnInodes
                 | Op::HoldAttrs { .. },
@@ -319,6 +323,7 @@ impl Rows {
             | Op::CloneVersion { .. }
             | Op::HoldLocks { .. }
             | Op::ReturnLocks { .. }
+            | Op::Reclaim { .. }
             | Op::ReserveInodes { .. }
             | Op::ReturnInodes
             | Op::HoldAttrs { .. } => return,
@@ -392,6 +397,7 @@ impl Rows {
                 | Op::CloneVersion { .. }
                 | Op::HoldLocks { .. }
                 | Op::ReturnLocks { .. }
+                | Op::Reclaim { .. }
                 | Op::ReserveInodes { .. }
                 | Op::ReturnInodes
                 | Op::HoldAttrs { .. },
@@ -442,6 +448,7 @@ fn step_of(op: &Op) -> Option<Step> {
         | Op::RedoAttrs(_)
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::ReserveInodes { .. }
         | Op::ReturnInodes
         | Op::HoldAttrs { .. } => None,

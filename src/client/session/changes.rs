@@ -445,6 +445,7 @@ fn follows_deferred_ops(ops: &[Op], coupling: Coupling) -> bool {
         | Op::RedoAttrs(_)
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::ReserveInodes { .. }
         | Op::ReturnInodes
         | Op::HoldAttrs { .. } => false,

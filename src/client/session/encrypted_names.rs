@@ -187,6 +187,7 @@ fn creations(op: &Op) -> Vec<&Create> {
         | Op::CloneVersion { .. }
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::ReserveInodes { .. }
         | Op::ReturnInodes
         | Op::HoldAttrs { .. } => op.deferred_ops().iter().filter_map(DeferredOp::made).collect(),
@@ -271,6 +272,7 @@ impl NameKeys {
             | Op::CloneVersion { .. }
             | Op::HoldLocks { .. }
             | Op::ReturnLocks { .. }
+            | Op::Reclaim { .. }
             | Op::ReserveInodes { .. }
             | Op::ReturnInodes
             | Op::HoldAttrs { .. } => {}

@@ -8,10 +8,10 @@ use super::keys::{self, IdKind};
 use super::records::{Cluster, Counter, Inode, SlotReply, Volume};
 use super::txn::{Described, Remembered, Txn, exists, get};
 use super::{
-    attrs, claims, commit, deferred_ops, early_drops, encryption, events, feed, file_quota, grants,
-    history, holdings, holds, incarnations, level, locks, mirrors, monitors, moves, orphans,
-    protection, quota, receipts, relocate, rename, retention, servers, sessions, stripes, sweep,
-    tree, trust, usage, volumes,
+    attrs, claims, commit, courtesy, deferred_ops, early_drops, encryption, events, feed,
+    file_quota, grants, history, holdings, holds, incarnations, level, locks, mirrors, monitors,
+    moves, orphans, protection, quota, receipts, relocate, rename, retention, servers, sessions,
+    stripes, sweep, tree, trust, usage, volumes,
 };
 use crate::monitor::store::{Read, StoreError};
 use crate::types::level::PARTIAL_CUT_LEVEL;
@@ -112,6 +112,7 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
         }
         Action::TakeOver(take_over) => return sessions::take_over(txn, at, take_over),
         Action::ForgetSession { session } => return sessions::forget(txn, *session),
+        Action::ForgetCourtesy { entries, as_of } => courtesy::forget(txn, entries, *as_of)?,
         Action::Unpin { session, ino } => orphans::unpin(txn, at, *session, *ino)?,
         Action::Free { ino } => {
             if !orphans::free(txn, at, *ino)? {
@@ -447,6 +448,7 @@ fn operate(
         Op::Lock(lock) => locks::set(txn, at, session, &lock.request)?,
         Op::HoldLocks { ino } => locks::delegate(txn, at, session, *ino)?,
         Op::ReturnLocks { ino, locks } => locks::take_back(txn, at, session, (*ino, locks))?,
+        Op::Reclaim { ino, locks } => courtesy::reclaim(txn, at, session, (*ino, locks))?,
         Op::Cancel => return Err(Errno::Stale.into()),
         Op::LeaseInodes => sessions::lease_inodes(txn, at, session)?,
         Op::LeaseStripes { done_below } => sessions::lease_stripes(txn, at, session, *done_below)?,

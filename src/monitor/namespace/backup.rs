@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use super::extents::overlapping;
 use super::keys::{self, Keyed};
 use super::records::{
-    Authority, Counter, Encryption, Entry, Inode, Piece, Record, Server, SlotReply, Token,
-    TokenTerms, Xattr,
+    Authority, Counter, Courtesy, Encryption, Entry, Inode, Piece, Record, Server, SlotReply,
+    Token, TokenTerms, Xattr,
 };
 use super::txn::{get, scan};
 use crate::monitor::store::{Batch, Pair, Pairs, Read, Slice, StoreError, prefix_end};
@@ -22,9 +22,10 @@ use crate::types::level::RECOVERY_LEVEL;
 use crate::types::{Extent, Ino, OpSeq, StripeId, TicketKey};
 use crate::wire::mutations::check_name;
 
-/// The key families that no backup holds. Stored replies are no secret, but they change with every
-/// mutation, and no session survives a recovery.
-const LEFT_OUT: [&str; 4] = [Authority::TAG, Token::TAG, TokenTerms::TAG, SlotReply::TAG];
+/// The key families that no backup holds. Stored replies and courtesy records are no secret, but
+/// they change constantly, and no session survives a recovery.
+const LEFT_OUT: [&str; 5] =
+    [Authority::TAG, Token::TAG, TokenTerms::TAG, Courtesy::TAG, SlotReply::TAG];
 
 /// The key families that are backed up below level 4, in key order.
 const FILES_ONLY: [&str; 5] = [Entry::TAG, Inode::TAG, Piece::TAG, Encryption::TAG, Xattr::TAG];
@@ -155,8 +156,8 @@ mod tests {
         let families = keys::TAGS.iter().copied().chain(["meta/"]);
         let left_out = families.filter(|tag| !is_backed_up(tag.as_bytes(), RECOVERY_LEVEL));
         // Before you add a family of keys, decide whether it may be stored on servers.
-        assert_eq!(keys::TAGS.len(), 53);
-        assert_eq!(Vec::from_iter(left_out), ["E/ca", "E/terms/", "E/token/", "Q/"]);
+        assert_eq!(keys::TAGS.len(), 54);
+        assert_eq!(Vec::from_iter(left_out), ["E/ca", "E/terms/", "E/token/", "KC/", "Q/"]);
     }
 
     #[test]

@@ -8,8 +8,9 @@ use bincode::{Decode, Encode};
 use super::trust::action::{TrustAction, TrustOutcome};
 use crate::monitor::store::Batch;
 use crate::types::level::{
-    CHAINS_LEVEL, CLAIMS_LEVEL, CONTAINERS_LEVEL, DESCRIPTION_LEVEL, DRIVE_LEVEL, FAST_LEVEL,
-    MACHINES_LEVEL, ONCE_LEVEL, RETENTION_LEVEL, SUBTREE_LEVEL, SURVEY_LEVEL, TAKE_OVER_LEVEL,
+    CHAINS_LEVEL, CLAIMS_LEVEL, CONTAINERS_LEVEL, COURTESY_LEVEL, DESCRIPTION_LEVEL, DRIVE_LEVEL,
+    FAST_LEVEL, MACHINES_LEVEL, ONCE_LEVEL, RETENTION_LEVEL, SUBTREE_LEVEL, SURVEY_LEVEL,
+    TAKE_OVER_LEVEL,
 };
 use crate::types::{
     ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, OpSeq, Sealing, ServerChanges, ServerId,
@@ -420,6 +421,13 @@ pub enum Action {
         /// Its drive.
         drive: Drive,
     },
+    /// Deletes expired entries from courtesy records.
+    ForgetCourtesy {
+        /// The file and the session of each entry.
+        entries: Vec<(Ino, SessionId)>,
+        /// An entry that has changed after this state is kept.
+        as_of: OpSeq,
+    },
 }
 
 /// A client's mutation, as the leader has decided to log it.
@@ -537,6 +545,7 @@ impl Action {
             Self::RegisterFastServer { .. } => FAST_LEVEL,
             Self::DescribeServer { .. } => DESCRIPTION_LEVEL,
             Self::DescribeDrive { .. } => DRIVE_LEVEL,
+            Self::ForgetCourtesy { .. } => COURTESY_LEVEL,
             Self::TakeOver(_) => TAKE_OVER_LEVEL,
             Self::CreateTemporary { .. }
             | Self::RecordMirror { .. }

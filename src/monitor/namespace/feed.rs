@@ -92,6 +92,7 @@ impl Describer<'_> {
             | Op::Lock(_)
             | Op::HoldLocks { .. }
             | Op::ReturnLocks { .. }
+            | Op::Reclaim { .. }
             | Op::LeaseInodes
             | Op::LeaseStripes { .. }
             | Op::CloseStripes { .. }

@@ -124,6 +124,7 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
         | Op::Release { ino }
         | Op::HoldLocks { ino }
         | Op::ReturnLocks { ino, .. }
+        | Op::Reclaim { ino, .. }
         | Op::SetMd5 { ino, .. } => vec![*ino],
         Op::RedoAttrs(lost) => vec![lost.set.ino],
         Op::Lock(lock) => vec![lock.request.ino],
@@ -185,6 +186,7 @@ pub fn directories(op: &Op) -> Vec<Ino> {
         | Op::CloneVersion { .. }
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::ReserveInodes { .. }
         | Op::ReturnInodes
         | Op::HoldAttrs { .. } => Vec::new(),
@@ -267,6 +269,7 @@ fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         | Op::Lock(_)
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
         | Op::Cancel
@@ -390,6 +393,7 @@ pub fn waits_for_grace(op: &Op) -> bool {
         | Op::Lock(_)
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
         | Op::Cancel
@@ -439,6 +443,7 @@ pub fn removed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         | Op::CloneVersion { .. }
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::ReserveInodes { .. }
         | Op::ReturnInodes
         | Op::HoldAttrs { .. } => {

@@ -27,6 +27,7 @@
 //! I/ ino:8                    Inode
 //! J/ session:8                Evicted
 //! K/ ino:8                    Locks      all locks on a file, so that locking takes one read
+//! KC/ ino:8                   Courtesy   ended locks that their mounts may reclaim
 //! KD/ ino:8                   LockDelegation
 //! L/ volume:8 died:8 key birth:8  Dead   the records of H in the order they were replaced
 //! LP/ ino:8 parent:8 name     LinkName
@@ -77,12 +78,12 @@ use smallvec::SmallVec;
 
 use super::records::{
     AnnouncedStop, Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter,
-    Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord, Evicted,
-    Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode, InodeReservation, LinkName,
-    LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan,
-    Piece, Protection, Range, Receipt, Record, Recovery, Reference, Reservation, Server, Session,
-    SessionSubtree, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume,
-    VolumeHome, Xattr,
+    Courtesy, Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord,
+    Evicted, Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode, InodeReservation,
+    LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move,
+    Old, Orphan, Piece, Protection, Range, Receipt, Record, Recovery, Reference, Reservation,
+    Server, Session, SessionSubtree, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage,
+    Volume, VolumeHome, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -292,6 +293,7 @@ keyed! {
     Inode "I/" -> Ino = |f| f.u64().map(Ino);
     Evicted "J/" -> SessionId = |f| f.u64().map(SessionId);
     Locks "K/" -> Ino = |f| f.u64().map(Ino);
+    Courtesy "KC/" -> Ino = |f| f.u64().map(Ino);
     LockDelegation "KD/" -> Ino = |f| f.u64().map(Ino);
     Dead "L/" -> (VolumeId, OpSeq, Slice, OpSeq) = |f| {
         let (volume, died) = (VolumeId(f.u64()?), OpSeq(f.u64()?));
@@ -596,6 +598,14 @@ pub(super) fn lock_delegation(ino: Ino) -> Key<LockDelegation> {
 /// The locks of all inodes, starting at `from`.
 pub(super) fn locks_from(from: Ino) -> Span<Locks> {
     all().starting_at(locks(from))
+}
+
+pub(super) fn courtesy(ino: Ino) -> Key<Courtesy> {
+    key(&[&be(ino.0)])
+}
+
+pub(super) fn courtesies_from(from: Ino) -> Span<Courtesy> {
+    all().starting_at(courtesy(from))
 }
 
 pub(super) fn link_name(ino: Ino, parent: Ino, name: &[u8]) -> Key<LinkName> {

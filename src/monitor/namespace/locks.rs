@@ -15,7 +15,12 @@
 //! A session that has a file's **lock delegation** (`KD`) decides its locks alone, and `K` keeps
 //! the locks from the moment of the delegation. Other sessions' requests wait until it is returned.
 //! A delegation outlives a removed file, because its holder returns it anyway.
+//!
+//! Every change here also updates the file's [`courtesy`] record.
 
+use std::collections::BTreeSet;
+
+use super::courtesy;
 use super::fail::Fail;
 use super::inodes::{At, live};
 use super::keys;
@@ -42,12 +47,19 @@ pub(super) fn set(
     if !request.range.is_sound() {
         return Err(Errno::Invalid.into());
     }
-    live(txn, request.ino)?;
-    let mut table = stored(txn, request.ino)?;
+    if !can_be_locked(txn, request.ino)? {
+        let is_released =
+            request.mode.is_none() && courtesy::unlock_freed(txn, at, session, request.ino)?;
+        return if is_released { Ok(Reply::Done) } else { Err(Errno::Stale.into()) };
+    }
+    let before = stored(txn, request.ino)?;
+    let mut table = before.clone();
     table.set(session, request)?;
-    if table.count() > limits::LOCKS_MAX {
+    // Reclaimed locks may exceed the limit, and it must be possible to release them.
+    if table.count() > limits::LOCKS_MAX.max(before.count()) {
         return Err(Errno::NoLocks.into());
     }
+    courtesy::lock_set(txn, at, (session, request), &before)?;
     store(txn, at, request.ino, table)?;
     Ok(Reply::Done)
 }
@@ -66,6 +78,7 @@ pub(super) fn delegate(
         return Err(Errno::Busy.into());
     }
     txn.put(&keys::lock_delegation(ino), &LockDelegation { session, birth: at.op });
+    courtesy::delegated(txn, session, ino)?;
     Ok(Reply::Locks(table))
 }
 
@@ -79,15 +92,62 @@ pub(super) fn take_back(
     if locks.len() > limits::DELEGATED_LOCKS_MAX {
         return Err(Errno::Invalid.into());
     }
-    if delegate_of(txn, ino)? == Some(session) {
-        txn.delete(&keys::lock_delegation(ino));
-        if get(txn, &keys::inode(ino))?.is_some_and(|inode| !inode.is_doomed()) {
-            let mut table = LockTable::default();
-            locks.iter().try_for_each(|lock| table.set(session, lock))?;
-            store(txn, at, ino, table)?;
-        }
+    if end_delegation(txn, at, session, ino)? && can_be_locked(txn, ino)? {
+        let mut table = LockTable::default();
+        locks.iter().try_for_each(|lock| table.set(session, lock))?;
+        store(txn, at, ino, table)?;
     }
     Ok(Reply::Done)
+}
+
+/// Ends a session's delegation of a file's locks. Returns false if it has none.
+pub(super) fn end_delegation(
+    txn: &mut Txn<'_>,
+    at: At,
+    session: SessionId,
+    ino: Ino,
+) -> Result<bool, StoreError> {
+    let is_delegate = delegate_of(txn, ino)? == Some(session);
+    if is_delegate {
+        txn.delete(&keys::lock_delegation(ino));
+        courtesy::delegation_ended(txn, at, session, ino)?;
+    }
+    Ok(is_delegate)
+}
+
+/// Ends all locks of a session on a file.
+pub(super) fn end_all(
+    txn: &mut Txn<'_>,
+    at: At,
+    session: SessionId,
+    ino: Ino,
+) -> Result<(), StoreError> {
+    let mut table = stored(txn, ino)?;
+    let ended = table.take_session(session);
+    if ended.count() > 0 {
+        courtesy::locks_ended(txn, at, ino, &ended)?;
+        store(txn, at, ino, table)?;
+    }
+    Ok(())
+}
+
+/// Ends the locks on a file that is being freed.
+pub(super) fn discard(txn: &mut Txn<'_>, at: At, ino: Ino) -> Result<(), StoreError> {
+    if let Some(locks) = get(txn, &keys::locks(ino))? {
+        courtesy::locks_ended(txn, at, ino, &locks.holders)?;
+        txn.delete(&keys::locks(ino));
+    }
+    Ok(())
+}
+
+/// Returns false for a file that is freed, or is being freed.
+pub(super) fn can_be_locked(read: &dyn Read, ino: Ino) -> Result<bool, StoreError> {
+    Ok(get(read, &keys::inode(ino))?.is_some_and(|inode| !inode.is_doomed()))
+}
+
+/// Returns the sessions that have a lock on a file, or its lock delegation.
+pub(super) fn holders(read: &dyn Read, ino: Ino) -> Result<BTreeSet<SessionId>, StoreError> {
+    Ok(stored(read, ino)?.sessions().chain(delegate_of(read, ino)?).collect())
 }
 
 /// Returns the session that has a file's lock delegation.
@@ -114,12 +174,15 @@ pub(super) fn withheld_from(
 /// Drops at most `limit` lock delegations of an ending session. Returns true if none are left.
 pub(super) fn drop_delegations(
     txn: &mut Txn<'_>,
+    at: At,
     session: SessionId,
     limit: usize,
 ) -> Result<bool, StoreError> {
     let mut own = delegations(txn)?;
     own.retain(|(_, holder)| *holder == session);
-    own.iter().take(limit).for_each(|(ino, _)| txn.delete(&keys::lock_delegation(*ino)));
+    for (ino, _) in own.iter().take(limit) {
+        end_delegation(txn, at, session, *ino)?;
+    }
     Ok(own.len() <= limit)
 }
 
@@ -150,19 +213,24 @@ pub(super) fn drop_of(
     let found = take(txn, &keys::locks_from(from), FILES_PER_STEP)?;
     let next = found.last().map(|(ino, _)| Ino(ino.0 + 1));
     let is_last = found.len() < FILES_PER_STEP;
-    for (ino, mut locks) in found {
-        if locks.holders.drop_session(session) {
-            store(txn, at, ino, locks.holders)?;
+    for (ino, locks) in found {
+        if locks.holders.sessions().any(|holder| holder == session) {
+            end_all(txn, at, session, ino)?;
         }
     }
     Ok(next.filter(|_| !is_last))
 }
 
-fn stored(read: &dyn Read, ino: Ino) -> Result<LockTable, StoreError> {
+pub(super) fn stored(read: &dyn Read, ino: Ino) -> Result<LockTable, StoreError> {
     Ok(get(read, &keys::locks(ino))?.map(|locks| locks.holders).unwrap_or_default())
 }
 
-fn store(txn: &mut Txn<'_>, at: At, ino: Ino, holders: LockTable) -> Result<(), StoreError> {
+pub(super) fn store(
+    txn: &mut Txn<'_>,
+    at: At,
+    ino: Ino,
+    holders: LockTable,
+) -> Result<(), StoreError> {
     let key = keys::locks(ino);
     if holders.count() > 0 {
         txn.put(&key, &Locks { holders, birth: at.op });

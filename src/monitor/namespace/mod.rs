@@ -26,8 +26,8 @@
 //! * `volumes`, `quota`, `usage`: a directory's policy, its limits and its current usage.
 //! * `moves`: moving shards between servers.
 //! * [`recovery`]: turning a surviving state into the first state of a new group of monitors.
-//! * `sessions`, `servers`, [`monitors`], [`trust`], [`locks`], `orphans`: the other tables of the
-//!   state.
+//! * `sessions`, `servers`, [`monitors`], [`trust`], [`locks`], `courtesy`, `orphans`: the other
+//!   tables of the state.
 //!
 //! # Invariants
 //!
@@ -79,6 +79,7 @@ pub mod command;
 mod commit;
 pub(crate) mod containers;
 mod content;
+pub(crate) mod courtesy;
 mod deferred_ops;
 mod early_drops;
 mod encryption;

@@ -14,6 +14,7 @@ use super::fail::Fail;
 use super::history;
 use super::inodes::At;
 use super::keys;
+use super::locks;
 use super::records::{Inode, Orphan};
 use super::shelving;
 use super::txn::{Txn, exists, get, take};
@@ -123,14 +124,12 @@ fn discard(
     inode: Inode,
     may_free: bool,
 ) -> Result<(), StoreError> {
-    // Check first: few deleted files are held or locked, and the store writes a tombstone even for
-    // a missing key.
+    // Check first: few deleted files are held, and the store writes a tombstone even for a missing
+    // key.
     if exists(txn, &keys::grant(ino))? {
         txn.delete(&keys::grant(ino));
     }
-    if exists(txn, &keys::locks(ino))? {
-        txn.delete(&keys::locks(ino));
-    }
+    locks::discard(txn, at, ino)?;
     let is_shown = (inode.stored > 0 || inode.xattr_names > 0) && history::is_kept(txn, ino)?;
     if is_shown {
         if shelving::shelve(txn, ino, inode)? {

@@ -385,6 +385,7 @@ pub(crate) fn adds_to_protected(read: &dyn Read, op: &Op) -> Result<bool, StoreE
         | Op::CloneVersion { .. }
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::ReserveInodes { .. }
         | Op::ReturnInodes => return Ok(false),
     };

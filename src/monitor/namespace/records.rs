@@ -12,6 +12,7 @@ use bincode::{Decode, Encode};
 use smallvec::SmallVec;
 
 use super::command::Outcome;
+use super::courtesy::CourtesyTable;
 use crate::monitor::store::{Slice, StoreError};
 use crate::types::{
     Attr, ClientPolicy, ClusterId, DataVersion, Epoch, Errno, Extent, FileKind, Gate, Incarnation,
@@ -418,6 +419,12 @@ records! {
         holders: LockTable,
         /// When it was last written.
         birth: OpSeq,
+    }
+
+    /// `KC`: the locks that have ended on a file, and that their mounts may reclaim.
+    Courtesy {
+        /// One entry for each session.
+        table: CourtesyTable,
     }
 
     /// `KD`: one session decides all locks on a file.

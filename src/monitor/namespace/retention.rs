@@ -171,6 +171,7 @@ fn changes_what_is_shown(op: &Op) -> bool {
         | Op::Cancel
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::ReserveInodes { .. }
         | Op::ReturnInodes
         | Op::HoldAttrs { .. } => false,

@@ -28,7 +28,7 @@ use super::subtrees;
 use super::txn::{Txn, get, scan, take};
 use crate::crypto::Role;
 use crate::monitor::store::StoreError;
-use crate::types::{Errno, Ino, SessionId, StripeId, limits};
+use crate::types::{Errno, Ino, OpSeq, SessionId, StripeId, limits};
 use crate::wire::metadata::{ClientInfo, TakeOver};
 use crate::wire::mutations::{Op, Reply};
 
@@ -96,7 +96,7 @@ pub(super) fn close(
     txn.put(&keys::session(id), &session);
     let gone = closing.grants == NO_MORE
         && closing.locks == NO_MORE
-        && locks::drop_delegations(txn, id, RECORDS_PER_STEP)?
+        && locks::drop_delegations(txn, at, id, RECORDS_PER_STEP)?
         && close_ranges(txn, at, id, evicted)?
         && drop_orphans(txn, at, id)?
         && quota::release(txn, at, id, RECORDS_PER_STEP)?;
@@ -261,15 +261,30 @@ pub(super) fn former_lessee(
     session: SessionId,
     ino: Ino,
 ) -> Result<Option<SessionId>, StoreError> {
+    let key = keys::range(IdKind::Inodes, ino.0 - ino.0 % IdKind::Inodes.range());
+    let Some(range) = get(txn, &key)? else { return Ok(None) };
+    Ok(is_same_mount(txn, range.session, session)?.then_some(range.session))
+}
+
+/// Returns true if `old` has ended, and `new` continues its mount in the same incarnation. A state
+/// that was restored or recovered may lack locks that other mounts have taken.
+pub(super) fn is_predecessor(
+    txn: &Txn<'_>,
+    old: SessionId,
+    new: SessionId,
+) -> Result<bool, StoreError> {
+    Ok(OpSeq(old.0).incarnation() == OpSeq(new.0).incarnation()
+        && get(txn, &keys::session(old))?.is_none_or(|session| session.closing.is_some())
+        && is_same_mount(txn, old, new)?)
+}
+
+fn is_same_mount(txn: &Txn<'_>, old: SessionId, new: SessionId) -> Result<bool, StoreError> {
     let process = |id| -> Result<_, StoreError> {
         let open = get(txn, &keys::session(id))?.map(|one| (one.owner, one.client));
         Ok(open.or(get(txn, &keys::evicted(id))?.map(|one| (one.owner, one.client))))
     };
-    let key = keys::range(IdKind::Inodes, ino.0 - ino.0 % IdKind::Inodes.range());
-    let Some(range) = get(txn, &key)? else { return Ok(None) };
-    let both = process(range.session)?.zip(process(session)?);
-    let is_same = both.is_some_and(|(old, new)| old.0 == new.0 && old.1.is_same_mount(&new.1));
-    Ok(is_same.then_some(range.session))
+    let both = process(old)?.zip(process(new)?);
+    Ok(both.is_some_and(|(old, new)| old.0 == new.0 && old.1.is_same_mount(&new.1)))
 }
 
 /// Marks an inode number as used, and deletes its range if that is exhausted.

@@ -6,6 +6,7 @@
 
 use super::acl;
 use super::containers;
+use super::courtesy;
 use super::encryption;
 use super::fail::Fail;
 use super::file_quota;
@@ -277,6 +278,7 @@ pub(super) fn remove_kept(
     let attr = inode.attr(entry.ino);
     gates::guard_removal(txn, at, (parent, name), entry.ino, attr.nlink == 0)?;
     if attr.nlink == 0 {
+        courtesy::last_name_removed(txn, at, keepers.author, entry.ino)?;
         orphans::orphan(txn, at, entry.ino, inode, keepers.pinned_by, keepers.may_free)?;
     } else {
         forget_name(txn, entry.ino, &mut inode, parent, name)?;

@@ -92,6 +92,7 @@ pub(super) fn names_left<'a>(
             | Op::CloneVersion { .. }
             | Op::HoldLocks { .. }
             | Op::ReturnLocks { .. }
+            | Op::Reclaim { .. }
             | Op::ReserveInodes { .. }
             | Op::ReturnInodes
             | Op::HoldAttrs { .. },
@@ -145,6 +146,7 @@ pub(crate) fn inodes_of(op: &Op, reply: &Reply) -> Vec<Ino> {
             | Op::CloneVersion { .. }
             | Op::HoldLocks { .. }
             | Op::ReturnLocks { .. }
+            | Op::Reclaim { .. }
             | Op::ReserveInodes { .. }
             | Op::ReturnInodes
             | Op::HoldAttrs { .. },

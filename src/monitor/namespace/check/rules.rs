@@ -7,10 +7,10 @@ use super::super::extents::overlapping;
 use super::super::keys::{self, Fields, IdKind, Keyed};
 use super::super::orphans::NOBODY;
 use super::super::records::{
-    Claim, ClaimSnapshot, ContainerVolume, Dead, DeadShard, EarlyDrop, Entry, Grant, Guard,
-    HoldRecord, Holding, Inode, InodeReservation, LinkName, LockDelegation, Locks, Move, Old,
-    Orphan, Piece, Protection, Range, Reference, Reservation, Session, Shard, SlotReply, Snapshot,
-    Stripe, StripeState, Xattr,
+    Claim, ClaimSnapshot, ContainerVolume, Courtesy, Dead, DeadShard, EarlyDrop, Entry, Grant,
+    Guard, HoldRecord, Holding, Inode, InodeReservation, LinkName, LockDelegation, Locks, Move,
+    Old, Orphan, Piece, Protection, Range, Reference, Reservation, Session, Shard, SlotReply,
+    Snapshot, Stripe, StripeState, Xattr,
 };
 use super::super::stripes::shards;
 use super::super::txn::{exists, get, parse, scan};
@@ -62,6 +62,7 @@ impl<'a> Look<'a> {
             key if is::<Dead>(key) => self.dead(parse(pair)?),
             key if is::<Inode>(key) => self.inode(parse(pair)?),
             key if is::<Locks>(key) => self.locks(parse(pair)?),
+            key if is::<Courtesy>(key) => parse(pair).map(|record| self.courtesy(record)),
             key if is::<LockDelegation>(key) => self.lock_delegation(parse(pair)?),
             key if is::<LinkName>(key) => self.link_name(parse(pair)?),
             key if is::<Holding>(key) => self.holding(parse(pair)?),
@@ -157,6 +158,13 @@ impl<'a> Look<'a> {
             format!("locks on inode {ino} exclude one another")
         });
         Ok(())
+    }
+
+    /// An entry may outlive both its file and its session.
+    fn courtesy(&mut self, (ino, Courtesy { table }): (Ino, Courtesy)) {
+        self.demand(table.is_sound(), || {
+            format!("the courtesy record of inode {ino} is malformed")
+        });
     }
 
     fn lock_delegation(

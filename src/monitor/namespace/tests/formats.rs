@@ -4,11 +4,11 @@ use crate::monitor::founding::Founding;
 use crate::monitor::namespace::command::Command;
 use crate::monitor::namespace::records::{
     AnnouncedStop, Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter,
-    Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord, Evicted,
-    Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode, InodeReservation, LinkName,
-    LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan,
-    Piece, Protection, Range, Receipt, Recovery, Reference, Reservation, Server, Session,
-    SessionSubtree, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume,
+    Courtesy, Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord,
+    Evicted, Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode, InodeReservation,
+    LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move,
+    Old, Orphan, Piece, Protection, Range, Receipt, Recovery, Reference, Reservation, Server,
+    Session, SessionSubtree, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume,
     VolumeHome, Xattr,
 };
 use crate::wire::formats::{check, formats};
@@ -27,6 +27,7 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Cluster,
         ContainerVolume,
         Counter,
+        Courtesy,
         Dead,
         DeadShard,
         Described,

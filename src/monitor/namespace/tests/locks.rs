@@ -8,7 +8,12 @@ use crate::wire::locks::SetLock;
 
 const BYTES: u64 = 16;
 
-fn request(ino: Ino, owner: u64, (start, end): (u64, u64), mode: Option<LockMode>) -> LockRequest {
+pub(super) fn request(
+    ino: Ino,
+    owner: u64,
+    (start, end): (u64, u64),
+    mode: Option<LockMode>,
+) -> LockRequest {
     let (kind, range) = (LockKind::Posix, LockRange { start, end });
     LockRequest { ino, kind, owner: LockOwner(owner), pid: 7, range, mode }
 }
@@ -18,11 +23,11 @@ fn lock(request: LockRequest) -> Op {
 }
 
 impl World {
-    fn lock(&mut self, client: usize, request: LockRequest) -> Result<(), Errno> {
+    pub(super) fn lock(&mut self, client: usize, request: LockRequest) -> Result<(), Errno> {
         self.op(client, lock(request)).map(|_| ())
     }
 
-    fn in_the_way(&self, client: usize, request: LockRequest) -> Option<Conflict> {
+    pub(super) fn in_the_way(&self, client: usize, request: LockRequest) -> Option<Conflict> {
         match self.ask(&Query::Lock { session: self.session(client), request }) {
             Ok(Answer::Lock(conflict)) => conflict,
             other => panic!("{other:?}"),

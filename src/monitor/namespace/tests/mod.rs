@@ -8,6 +8,7 @@ mod claims;
 mod compaction;
 mod containers;
 mod content;
+mod courtesy;
 mod deferred_ops;
 mod defragmentation;
 mod encryption;
@@ -151,17 +152,21 @@ impl World {
     }
 
     fn open_session(&mut self) -> Client {
+        self.open_mount("mount", "")
+    }
+
+    fn open_mount(&mut self, owner: &str, mountpoint: &str) -> Client {
         let info = ClientInfo {
             node: String::new(),
             boot: String::new(),
             run_lock: String::new(),
             host: String::new(),
-            mountpoint: String::new(),
+            mountpoint: mountpoint.to_owned(),
             pid: 1,
             program: self.program.clone(),
         };
         let nonce = self.log.len() as u128;
-        let owner = "mount".to_owned();
+        let owner = owner.to_owned();
         match self.act(Action::OpenSession { owner, client: info, nonce }) {
             Outcome::Session(session) => Client { session, seq: 0, inodes: 0..0, stripes: 0..0 },
             other => panic!("{other:?}"),

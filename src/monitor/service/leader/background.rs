@@ -43,6 +43,7 @@ pub(crate) async fn run(leader: Arc<Leadership>) {
         _ = join(keep_time(&leader), leader.shorten_grace()) => {}
         () = free_orphans(&leader) => {}
         () = forget_evicted(&leader) => {}
+        () = leader.expire_courtesy() => {}
         () = standby::run(&leader) => {}
         () = rebuild::run(&leader) => {}
         () = leader.ping_servers() => {}
@@ -133,7 +134,9 @@ async fn forget_evicted(leader: &Leadership) {
 }
 
 async fn forget_old(leader: &Leadership) -> Result<(), Refusal> {
-    let (gone, open) = (query::evicted(&*leader.store)?, query::sessions(&*leader.store)?);
+    let (gone, mut open) = (query::evicted(&*leader.store)?, query::sessions(&*leader.store)?);
+    // A mount that is not attached may have lost the monitors again before it could recover.
+    open.retain(|(session, _)| leader.state.lock().callers.contains_key(session));
     for session in evicted::to_forget(&gone, &open, leader.clock.now()) {
         leader.submit(Action::ForgetSession { session }).await?;
     }

@@ -13,6 +13,7 @@
 //! | [`access`] | certificates, policies, tickets |
 //! | [`background`] | periodic tasks: evictions, freeing |
 //! | [`agents`], [`standby`] | nodes, and replacing lost monitors |
+//! | [`courtesy`] | forgetting the locks that no mount will reclaim |
 //! | [`events`] | the event log |
 //! | [`snapshots`] | creating and deleting snapshots of volumes |
 //! | [`freeing`] | freeing removed files and the data of deleted snapshots |
@@ -25,6 +26,7 @@ pub(crate) mod admin;
 mod agents;
 pub(crate) mod background;
 pub(crate) mod clients;
+mod courtesy;
 mod events;
 mod freeing;
 mod history;

@@ -82,6 +82,7 @@ fn grows(op: &Op) -> bool {
         | Op::Lock(_)
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
         | Op::Cancel

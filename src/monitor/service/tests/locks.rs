@@ -167,3 +167,27 @@ fn too_many_waits_in_one_request_are_refused() {
         assert!(matches!(answer, Response::Refused(Refusal::Malformed(_))), "{answer:?}");
     });
 }
+
+#[test]
+fn reclaiming_wakes_waiters_and_its_record_expires() {
+    simulate(async || {
+        let monitors = Monitors::start(1).await;
+        let (mut holder, mut waiter) = (monitors.client(0).await, monitors.client(0).await);
+        let ino = holder.create(b"file").await;
+        let lock = exclusive(ino, 1);
+        holder.lock(lock).await.unwrap();
+        assert_eq!(waiter.await_lock(1, lock).await, Awaited::Waiting);
+        let (nothing, intact) = (Op::Reclaim { ino, locks: vec![] }, Ok(Reply::Taken(vec![])));
+        assert_eq!(holder.mutate(nothing.clone()).await, intact);
+        assert_eq!(waiter.freed().await, [1]);
+        for (minutes, expected) in [(0, vec![]), (10, vec![]), (12, vec![0])] {
+            for _ in 0..6 * minutes {
+                tokio::time::sleep(Duration::from_secs(10)).await;
+                holder.peer.call(&holder.renewal()).await;
+            }
+            let reply = holder.mutate(Op::Reclaim { ino, locks: vec![lock] }).await;
+            assert_eq!(reply, Ok(Reply::Taken(expected)), "after {minutes} minutes");
+            assert_eq!(holder.mutate(nothing.clone()).await, intact);
+        }
+    });
+}

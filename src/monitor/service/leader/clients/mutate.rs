@@ -294,7 +294,7 @@ impl Leadership {
                 let (bytes, now) = (moves.stripe.length.into(), self.clock.monotonic());
                 self.state.lock().loads.note_copy(Source::Janitor, bytes, now);
             }
-            Op::HoldLocks { ino } | Op::ReturnLocks { ino, .. } => {
+            Op::HoldLocks { ino } | Op::ReturnLocks { ino, .. } | Op::Reclaim { ino, .. } => {
                 self.lock_delegation_changed(session, *ino);
             }
             Op::Release { ino } => self.released(session, std::iter::once(*ino)),
@@ -397,6 +397,7 @@ fn opened_by(op: &Op) -> Vec<Ino> {
         | Op::CloneVersion { .. }
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::ReserveInodes { .. }
         | Op::ReturnInodes
         | Op::HoldAttrs { .. } => {

@@ -200,6 +200,7 @@ pub(crate) fn finishes_with_grant(
         | Op::CloneVersion { .. }
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::ReserveInodes { .. }
         | Op::ReturnInodes
         | Op::HoldAttrs { .. } => Ok(op.gives_back()),
@@ -235,6 +236,9 @@ pub(crate) fn serves_grant(
 pub(crate) fn changes(op: &Op) -> bool {
     match op {
         Op::Lock(lock) => lock.request.mode == Some(LockMode::Exclusive),
+        Op::Reclaim { locks, .. } => {
+            locks.iter().any(|lock| lock.mode == Some(LockMode::Exclusive))
+        }
         Op::Acquire { .. }
         | Op::Release { .. }
         | Op::ReturnLocks { .. }
@@ -311,6 +315,7 @@ fn named_by_op(op: &Op) -> Vec<Ino> {
         | Op::CloneVersion { .. }
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
+        | Op::Reclaim { .. }
         | Op::ReserveInodes { .. }
         | Op::ReturnInodes
         | Op::HoldAttrs { .. } => named.extend(grants::subjects(op)),
