@@ -18,6 +18,7 @@ use super::fs::{Fs, KERNEL_EXPIRY, keep_snapshots, park};
 use super::grants::Grants;
 use super::journal::{Duty, Journal};
 use super::locks::Locks;
+use super::mutex::Mutex;
 use super::net::avoided::Avoided;
 use super::net::counts::{Counted, Counts};
 use super::net::link::{Monitors, Shards};
@@ -305,9 +306,18 @@ impl Fs {
         task::spawn(Arc::clone(leases).evict(Arc::clone(&session), Arc::clone(&files)));
         let locks = Locks::new(Arc::clone(&session), Arc::clone(&files));
         task::spawn(Arc::clone(&locks.waits).keep());
+        let loans = Mutex::new(recovery::Loans::new(&session.journal));
         let (inheritance, is_loading) = Default::default();
-        let recovery =
-            Arc::new(Recovery { session, files, flusher, grants, locks, inheritance, is_loading });
+        let recovery = Arc::new(Recovery {
+            session,
+            files,
+            flusher,
+            grants,
+            locks,
+            loans,
+            inheritance,
+            is_loading,
+        });
         let fs = Self::new(config, memory, &recovery, reader, counts);
         task::spawn(handle_notices(notices, Arc::clone(&recovery), Arc::clone(&fs.activity)));
         task::spawn(Arc::clone(&recovery).forget_lost_sessions(lost));

@@ -8,8 +8,8 @@
 //!     │             │ the monitors have ended the session, and opened a new one
 //!     │             ▼
 //!     │        forgetting ◀───────────────────┐
-//!     │             │ nothing of the old      │ the new session
-//!     │             ▼ session is left         │ has ended too
+//!     │             │ no cache or grant       │ the new session
+//!     │             ▼ is left                 │ has ended too
 //!     └──────── replaying ────────────────────┘
 //! ```
 //!

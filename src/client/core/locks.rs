@@ -14,6 +14,7 @@ use bincode::{Decode, Encode};
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::lock_history::PlainLock;
 use crate::client::fs::args::Handle;
 use crate::types::{HeldRanges, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId};
 
@@ -30,7 +31,7 @@ struct Held {
     ranges: HeldRanges,
     /// The open files through which the locks were taken.
     handles: BTreeSet<Handle>,
-    /// The session that the locks belong to. They end when it ends.
+    /// The session in which the locks last changed.
     session: SessionId,
 }
 
@@ -160,26 +161,36 @@ impl OwnLocks {
             .collect()
     }
 
-    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> {
-        self.holders.values().map(|held| held.session)
+    pub(crate) fn latest_session(&self) -> Option<SessionId> {
+        self.holders.values().map(|held| held.session).max()
     }
 
-    /// Drops the locks of a lost session. Returns the handles through which they were taken.
-    pub(crate) fn lost(&mut self, session: SessionId) -> BTreeSet<Handle> {
-        let mut handles = BTreeSet::new();
-        self.holders.retain(|_, held| {
-            let is_lost = held.session == session;
-            if is_lost {
-                handles.append(&mut held.handles);
-            }
-            !is_lost
+    pub(crate) fn all(&self) -> Vec<PlainLock> {
+        let all = self.by_owner().flat_map(|((kind, _), ranges)| {
+            ranges.within(LockRange::WHOLE).map(move |(range, mode)| (kind, range, mode))
         });
-        handles
+        all.collect()
     }
 
-    /// Returns true if any lock belongs to this session.
-    pub(crate) fn has_any_of(&self, session: SessionId) -> bool {
-        self.holders.values().any(|held| held.session == session)
+    /// Returns the locks that these requests would release or downgrade.
+    pub(crate) fn ended_by(&self, requests: &[LockRequest]) -> Vec<PlainLock> {
+        let mut ended = Vec::new();
+        for request in requests.iter().filter(|it| it.mode != Some(LockMode::Exclusive)) {
+            let Some(held) = self.held(request) else { continue };
+            let parts = held.ranges.within(request.range);
+            let changed = parts.filter(|(_, mode)| request.mode != Some(*mode));
+            ended.extend(changed.map(|(range, mode)| (request.kind, range, mode)));
+        }
+        ended
+    }
+
+    /// Returns true if the request gives its owner nothing new, so that no lock can block it.
+    pub(crate) fn only_weakens(&self, request: &LockRequest) -> bool {
+        match request.mode {
+            None => true,
+            Some(LockMode::Shared) => self.undo(request).iter().all(|was| was.mode.is_some()),
+            Some(LockMode::Exclusive) => false,
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -258,13 +269,15 @@ mod tests {
     }
 
     #[test]
-    fn locks_of_another_session_are_lost() {
+    fn a_downgrade_ends_only_the_exclusive_part() {
+        use LockMode::{Exclusive, Shared};
         let mut own = OwnLocks::default();
-        let lock = posix(0, 0, Some(LockMode::Shared));
-        own.done(&lock, HANDLE, SESSION);
-        assert!(own.has_any_of(SESSION) && !own.has_any_of(SessionId(2)));
-        assert!(own.lost(SessionId(2)).is_empty());
-        assert_eq!(own.lost(SESSION), BTreeSet::from([HANDLE]));
-        assert!(own.is_empty());
+        own.done(&posix(0, 9, Some(Shared)), HANDLE, SESSION);
+        own.done(&posix(10, 19, Some(Exclusive)), HANDLE, SESSION);
+        let (downgrade, part) = (posix(5, 14, Some(Shared)), LockRange { start: 10, end: 14 });
+        assert_eq!(own.ended_by(&[downgrade]), [(LockKind::Posix, part, Exclusive)]);
+        assert_eq!(own.ended_by(&[posix(0, 99, Some(Exclusive))]), []);
+        assert_eq!(own.ended_by(&[posix(0, 99, None)]), own.all());
+        assert!(own.only_weakens(&downgrade) && !own.only_weakens(&posix(5, 20, Some(Shared))));
     }
 }

@@ -68,7 +68,15 @@ impl Fs {
         let range = offset..offset.saturating_add(u64::from(size));
         self.fetch_next_files(open.file.ino, offset);
         self.map_ahead(open.file.ino).await;
-        let read = self.reader.read(&open.file, range, Some(&open.ahead)).await;
+        let read = loop {
+            let read = self.reader.read(&open.file, range.clone(), Some(&open.ahead)).await;
+            // The data may come from a machine that has taken this handle's lock.
+            if !self.locks.is_undecided(&open) {
+                break read;
+            }
+            self.locks.when_decided().await;
+            self.check_handle(handle)?;
+        };
         self.check_handle(handle)?;
         if read.is_ok() {
             self.accesses.note(&open);
@@ -90,6 +98,9 @@ impl Fs {
         };
         let range = offset..offset.saturating_add(u64::from(size));
         let read = self.reader.try_read(&open.file, &range, &open.ahead)?;
+        if self.locks.is_undecided(&open) || open.is_lost.load(Ordering::Relaxed) {
+            return None;
+        }
         self.fetch_next_files(open.file.ino, offset);
         self.accesses.note(&open);
         Some(Ok(read))
@@ -149,8 +160,7 @@ impl Fs {
         failure.and(journal.earlier_failure()).and(self.check_handle(handle))
     }
 
-    /// Fails with [`Errno::Io`] if a lock that was taken through the handle has ended with its
-    /// session.
+    /// Fails with [`Errno::Io`] if a lock that was taken through the handle is lost.
     pub(crate) fn check_handle(&self, handle: Handle) -> Result<(), Errno> {
         self.files.handle(handle).map(drop)
     }

@@ -8,7 +8,7 @@ use super::{Fs, Handle};
 use crate::client::locks::Granted;
 use crate::client::locks::wal::WalFile;
 use crate::client::session::unpack;
-use crate::types::{Conflict, Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest};
+use crate::types::{Conflict, Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId};
 use crate::wire::queries::{Answer, Query};
 
 /// A program's request to lock or unlock a file; see [`LockRequest`].
@@ -30,11 +30,21 @@ impl Fs {
     /// Returns the first lock that conflicts with `lock`. Its `pid` is 0 if the process is on
     /// another host.
     pub async fn get_lock(&self, handle: Handle, lock: Lock) -> Result<Option<Conflict>, Errno> {
+        loop {
+            // During a recovery, this mount's locks would appear to be free or have another owner.
+            let session = self.locks.when_decided().await;
+            let found = self.get_lock_in(session, handle, lock).await;
+            if self.session.id() == session {
+                return found;
+            }
+        }
+    }
+
+    async fn get_lock_in(&self, session: SessionId, handle: Handle, lock: Lock) -> Result<Option<Conflict>, Errno> {
         let (_, ino) = self.file_of(handle)?;
         if ino.is_past() {
             return Ok(None);
         }
-        let session = self.session.id();
         let request = lock.request(ino);
         self.locks.make_way(&request).await;
         self.locks.settle(ino).await;

@@ -95,6 +95,8 @@ pub(crate) enum Table {
     WalFiles,
     WalHandles,
     DelegatedLocks,
+    EndedLocks,
+    ReclaimedLocks,
 }
 
 /// The numbers beside the rows. The next release reads `Duty` and `Successor` during an upgrade.

@@ -116,6 +116,11 @@ impl<R: Row + Clone + PartialEq> JournaledMap<R> {
         self.map.remove(&key).inspect(|_| self.journal.remove::<R>(key))
     }
 
+    pub(crate) fn clear(&mut self) {
+        self.journal.update(|rows| rows.remove_groups(R::TABLE, 0..=u64::MAX));
+        self.map.clear();
+    }
+
     /// Changes an entry, if it exists.
     pub(crate) fn change<T>(&mut self, key: R::Key, change: impl FnOnce(&mut R) -> T) -> Option<T> {
         let row = self.map.get_mut(&key)?;

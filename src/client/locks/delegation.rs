@@ -84,11 +84,9 @@ impl Locks {
         // Each step can split one lock into three.
         let fits = held.table.count() + 2 * steps.len() <= DELEGATED_LOCKS_MAX;
         {
-            // Under this lock, `lost` either sees the change or has replaced the session already.
             let mut own = file.own.lock();
             if fits && !waits && self.may_answer(held, session) {
                 sometimes!("a lock is decided locally");
-                self.note_change(ino, session);
                 let outcome = steps.iter().try_for_each(|step| {
                     held.table.set(session, step).map(|()| own.done(step, handle, session))
                 });

@@ -1,12 +1,13 @@
-//! Lists the locks of this mount's programs for `okapifs who`, including delegated ones.
+//! Lists the locks of this mount's programs, including delegated ones.
 
 use std::time::Duration;
 
 use super::{FileLocks, Locks};
-use crate::types::{Ino, LockMode, LockOwner, LockRange, LockRequest};
+use crate::types::{Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest};
 
 pub(crate) struct HeldLock {
     pub(crate) ino: Ino,
+    pub(crate) kind: LockKind,
     pub(crate) owner: LockOwner,
     pub(crate) range: LockRange,
     pub(crate) mode: LockMode,
@@ -30,9 +31,10 @@ impl Locks {
         let mut held = Vec::new();
         for (&ino, file) in self.table.lock().iter().filter(|(ino, _)| is_wanted(**ino)) {
             let (own, takers) = (file.own.lock(), file.takers.lock());
-            for (key @ (_, owner), ranges) in own.by_owner() {
+            for (key @ (kind, owner), ranges) in own.by_owner() {
                 let (taker, locks) = (takers.get(&key).copied(), ranges.within(LockRange::WHOLE));
-                held.extend(locks.map(|(range, mode)| HeldLock { ino, owner, range, mode, taker }));
+                let lock = |(range, mode)| HeldLock { ino, kind, owner, range, mode, taker };
+                held.extend(locks.map(lock));
             }
         }
         held

@@ -20,14 +20,15 @@
 //! this mount blocks a non-waiting request, the client therefore first handles the kernel's pending
 //! messages ([`Locks::doubted`], [`Locks::make_way`]).
 //!
-//! **Lost locks.** Locks end with their session, without the programs knowing. As on NFS, every
-//! handle through which a lock was taken then fails with EIO until it is closed.
+//! **Lost locks.** When the session ends, the mount tries to get its locks back ([`outage`]). If it
+//! cannot, every handle through which a lock was taken fails with EIO until it is closed, as on NFS.
 //!
 //! Under a [`delegation`], this mount decides a file's locks itself. [`wal`] has the special rules
 //! for SQLite databases in WAL mode.
 
 mod delegation;
 mod holders;
+mod outage;
 mod rows;
 mod waits;
 pub(crate) mod wal;
@@ -47,8 +48,9 @@ use super::files::Files;
 use super::fs::args::Handle;
 use super::mutex::{Mutex, rank};
 use super::session::{Session, refused_after_loss};
+use crate::client::core::change_error::ChangeError;
 use crate::client::core::lock_demand::LockDemand;
-use crate::client::core::lock_history::{LockHistory, WasHeld};
+use crate::client::core::lock_history::LockHistory;
 use crate::client::core::locks::OwnLocks;
 use crate::client::journal::mutations::{DelegatedLocks, LockRow};
 use crate::env::task;
@@ -70,6 +72,8 @@ pub(crate) struct Locks {
     /// Lock this after `FileLocks::own`, and before the table in `Files`.
     history: Mutex<LockHistory, { rank::LOCK_HISTORY }>,
     demand: Mutex<LockDemand>,
+    /// Each running [`Self::change`] holds a receiver.
+    changing: watch::Sender<()>,
     runtime: runtime::Handle,
 }
 
@@ -113,6 +117,7 @@ impl Locks {
             table: Mutex::default(),
             history: Mutex::default(),
             demand: Mutex::default(),
+            changing: watch::Sender::default(),
             runtime: runtime::Handle::current(),
         })
     }
@@ -236,34 +241,6 @@ impl Locks {
         }
     }
 
-    /// Drops the locks of a session that has ended.
-    pub(crate) fn lost(&self, session: SessionId) {
-        let files: Vec<_> =
-            self.table.lock().iter().map(|(ino, file)| (*ino, Arc::clone(file))).collect();
-        if files.iter().any(|(_, file)| file.own.lock().has_any_of(session)) {
-            self.wal.fail_logs();
-        }
-        for (ino, file) in files {
-            let mut own = file.own.lock();
-            if !own.has_any_of(session) {
-                continue;
-            }
-            self.note_change(ino, session);
-            self.wal.note_lost_writers(ino, &own);
-            for handle in own.lost(session) {
-                log::error!(
-                    "inode {ino}: a program's lock was lost with the session; the program gets EIO"
-                );
-                self.files.lose(handle);
-            }
-            self.session.journal.update(|rows| {
-                rows.change(ino, |LockRow(own, _)| drop(own.lost(session)));
-            });
-        }
-        // Waiters with a lost handle fail, and the others continue to wait.
-        self.waits.all_try();
-    }
-
     /// Returns true unless a lock is changing or delegated.
     pub(crate) fn are_at_rest(&self) -> bool {
         self.table.lock().values().all(|file| {
@@ -271,11 +248,6 @@ impl Locks {
                 && *file.closing.borrow() == 0
                 && file.delegation.try_lock().is_ok_and(|delegation| delegation.is_none())
         })
-    }
-
-    /// Returns the files on which this mount held a lock at or after `time`, and no longer does.
-    pub(crate) fn held_since(&self, time: Duration) -> Vec<(Ino, WasHeld)> {
-        self.history.lock().since(time)
     }
 
     /// Makes one attempt to take a lock. An attempt that a lost session interrupts has no effect,
@@ -318,13 +290,13 @@ impl Locks {
         }
         self.files.handle(handle)?;
         if self.session.id() != session {
-            return Err(Errno::Stale);
+            return Err(ChangeError::SessionEnded.errno());
         }
         let (locks, turn) = (Arc::clone(self), Some(turn));
         let granted = Granted { locks, file, turn, handle, session, undo: Vec::new() };
         if granted.file.own.lock().confirm(&request, handle) {
             if request.mode.is_some() {
-                self.record(&granted.file, request.ino, (session, handle));
+                self.record(&granted.file, request.ino, handle);
             }
             return Ok(Attempt::Granted(granted));
         }
@@ -384,7 +356,7 @@ impl Locks {
     }
 
     /// Makes these changes, and remembers those that succeed. Returns the outcome of the last one,
-    /// or [`Errno::Stale`] if the session has ended, and all its locks with it.
+    /// or [`ChangeError::SessionEnded`].
     async fn change(
         self: &Arc<Self>,
         file: &Arc<FileLocks>,
@@ -393,6 +365,8 @@ impl Locks {
         ticket: Option<u64>,
     ) -> Result<(), Errno> {
         let (ino, wants_delegation) = (steps[0].ino, self.wants_delegation(steps));
+        let _changing = self.changing.subscribe();
+        self.note_ended(ino, session, &file.own.lock().ended_by(steps));
         let decided = self.change_delegated(file, (session, handle), steps, ticket.is_some());
         if let Some(outcome) = decided.await {
             return outcome;
@@ -401,41 +375,61 @@ impl Locks {
             let ticket = ticket.filter(|_| request.mode.is_some());
             Op::Lock(SetLock { request: *request, ticket })
         };
-        self.record(file, ino, (session, handle));
+        self.record(file, ino, handle);
         let ops = steps.iter().map(set).collect();
         let replies = match wants_delegation {
             true => self.lock_and_hold((ino, file), session, ops).await,
             false => self.session.mutate_all(session, ops).await,
         };
-        // Under this lock, so that `lost` either sees the change or has replaced the session
-        // already.
         let mut own = file.own.lock();
         if self.session.id() != session {
-            return Err(Errno::Stale);
+            // The program asks again for a new lock, so that the verdict does not depend on it.
+            for (step, reply) in steps.iter().zip(replies) {
+                if reply.is_ok() && own.only_weakens(step) {
+                    own.done(step, handle, session);
+                }
+            }
+            self.session.journal.put(ino, &LockRow(own.clone(), handle));
+            return Err(ChangeError::SessionEnded.errno());
         }
         let mut outcome = Ok(());
         for (step, reply) in steps.iter().zip(replies) {
-            outcome = match reply {
+            outcome = match reply.map_err(|errno| self.session.explain(errno, session, None)) {
                 // A deleted file has no locks left to release.
-                Err(Errno::Stale) if step.mode.is_none() => Ok(()),
-                reply => reply.map(drop),
+                Err(ChangeError::Gone | ChangeError::Revoked) if step.mode.is_none() => {
+                    own.done(step, handle, session);
+                    self.session.journal.put(ino, &LockRow(own.clone(), handle));
+                    Ok(())
+                }
+                Err(error) => Err(error.errno()),
+                Ok(_) => {
+                    own.done(step, handle, session);
+                    Ok(())
+                }
             };
-            if outcome.is_ok() {
-                own.done(step, handle, session);
-                self.note_change(step.ino, session);
-            }
         }
         outcome
     }
 
-    /// Any change may end a lock, because a weaker one can replace it.
-    fn note_change(&self, ino: Ino, session: SessionId) {
-        let (mut history, now) = (self.history.lock(), self.session.monotonic());
-        history.ended(ino, session, now);
-        self.session.journal.put(ino, &WasHeld { session, until: now });
-        if history.is_long() {
-            let pruned = history.prune(self.files.oldest_unsaved().unwrap_or(now));
-            pruned.into_iter().for_each(|ino| self.session.journal.remove::<WasHeld>(ino));
+    /// Makes changes for which no program waits, in whichever session has the locks. Otherwise a
+    /// recovery would restore a lock that nothing releases. The caller has the file's turn.
+    async fn clean_up(
+        self: &Arc<Self>,
+        file: &Arc<FileLocks>,
+        handle: Handle,
+        mut steps: Vec<LockRequest>,
+    ) {
+        while !steps.is_empty() {
+            let session = self.when_decided().await;
+            // An undo must not take a lost lock again.
+            steps.retain(|step| file.own.lock().has_any(step.kind, step.owner));
+            let Some(ino) = steps.first().map(|step| step.ino) else { return };
+            let Err(errno) = self.change(file, (session, handle), &steps, None).await else {
+                return;
+            };
+            if self.session.explain(errno, session, None) != ChangeError::SessionEnded {
+                return log::debug!("inode {ino}: a lock was not given up: {errno}");
+            }
         }
     }
 
@@ -461,19 +455,13 @@ impl Locks {
             if let Some(written) = written.filter(|_| !file.own.lock().is_empty()) {
                 drop(written.order.lock().await);
             }
-            // The locks of a lost session are dropped first. They must not be released in the next.
-            let session = locks.session.when(|contact| !contact.is_forgetting()).await.session();
             let unlock = |(kind, owner)| {
                 let (pid, range, mode) = (0, LockRange::WHOLE, None);
                 LockRequest { ino, kind, owner, pid, range, mode }
             };
             let steps: Vec<LockRequest> =
                 whose(&mut file.own.lock()).into_iter().map(unlock).collect();
-            if !steps.is_empty()
-                && let Err(errno) = locks.change(&file, (session, Handle(0)), &steps, None).await
-            {
-                log::debug!("inode {ino}: a lock was not given up: {errno}");
-            }
+            locks.clean_up(&file, Handle(0), steps).await;
             row.into_iter().for_each(|row| locks.session.journal.remove::<ClosedOwner>(row));
             file.closing.send_modify(|closing| *closing -= 1);
             drop((turn, file));
@@ -533,12 +521,10 @@ impl Drop for Granted {
             return;
         }
         let (locks, file) = (Arc::clone(&self.locks), Arc::clone(&self.file));
-        let (turn, handle, session) = (self.turn.take(), self.handle, self.session);
+        let (turn, handle, ino) = (self.turn.take(), self.handle, undo[0].ino);
         task::spawn_on(&self.locks.runtime, async move {
-            if let Err(errno) = locks.change(&file, (session, handle), &undo, None).await {
-                log::debug!("an unwanted lock has gone with its file or its session: {errno}");
-            }
-            locks.session.journal.remove::<Undo>(undo[0].ino);
+            locks.clean_up(&file, handle, undo).await;
+            locks.session.journal.remove::<Undo>(ino);
             drop(turn);
         });
     }

@@ -1,13 +1,12 @@
 //! The journal's rows for locks, and their restoration in a new process.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use futures::future::{join, join_all};
 
 use super::{FileLocks, Granted, Locks};
-use crate::client::core::lock_history::WasHeld;
+use crate::client::core::lock_history::{EndedLocks, WasHeld};
 use crate::client::core::locks::OwnLocks;
 use crate::client::fs::args::Handle;
 use crate::client::journal::mutations::LockRow;
@@ -25,6 +24,7 @@ pub(super) struct Undo(pub(super) SessionId, pub(super) Handle, pub(super) Vec<L
 
 tables! {
     ClosedOwners: u64 => ClosedOwner,
+    EndedLocks: Ino => EndedLocks,
     LockHistory: Ino => WasHeld,
     LockWaits: Ino => Undo,
 }
@@ -37,35 +37,26 @@ impl Locks {
     }
 
     /// Records a file's locks before a change. The journal applies the reply by itself.
-    pub(super) fn record(
-        &self,
-        file: &FileLocks,
-        ino: Ino,
-        (session, handle): (SessionId, Handle),
-    ) {
+    pub(super) fn record(&self, file: &FileLocks, ino: Ino, handle: Handle) {
         let own = file.own.lock();
-        if own.has_any_of(session) {
-            self.note_change(ino, session);
-        }
         self.session.journal.put(ino, &LockRow(own.clone(), handle));
     }
 
     /// Restores the locks, and begins to release those of closed files.
     pub(crate) async fn inherit(self: &Arc<Self>) {
         let journal = &self.session.journal;
-        for (ino, WasHeld { session, until }) in journal.all() {
-            self.history.lock().ended(ino, session, until);
+        for (ino, held) in journal.all() {
+            // Version 0.3.0 records no ranges, but it has saved all changes before an upgrade.
+            let locks = journal.get(ino).unwrap_or_default();
+            self.history.lock().restore(ino, held, locks);
         }
-        let (mut sessions, mut files) = (BTreeSet::new(), Vec::new());
+        let mut files = Vec::new();
         for (ino, LockRow(own, _)) in journal.all() {
-            sessions.extend(own.sessions());
             let file = Arc::new(FileLocks { own: Mutex::new(own), ..FileLocks::default() });
             self.table.lock().insert(ino, Arc::clone(&file));
             files.push((ino, file));
         }
         self.return_inherited().await;
-        sessions.remove(&self.session.id());
-        sessions.into_iter().for_each(|ended| self.lost(ended));
 
         // A signal may have ended the wait. Otherwise the kernel sends the request again.
         for (ino, Undo(session, handle, undo)) in journal.all() {

@@ -78,7 +78,7 @@ impl Waits {
         tickets.iter().for_each(|ticket| state.wake(*ticket, Ok(())));
     }
 
-    pub(super) fn all_try(&self) {
+    pub(crate) fn all_try(&self) {
         let mut state = self.state.lock();
         for (_, waiting) in std::mem::take(&mut state.waiting) {
             waiting.wake.send(Ok(())).ok();

@@ -2,12 +2,12 @@
 //! [`contact`](super::core::contact).
 //!
 //! A mount that was cut off or asleep has acknowledged changes that the monitors never received.
-//! Other machines may have used the same files since. The mount first drops everything that the old
-//! session held and sets the unsaved data aside ([`Recovery::forget_lost_sessions`]). It then works
+//! Other machines may have used the same files since. The mount first drops the old session's caches
+//! and grants, and sets the unsaved data aside ([`Recovery::forget_lost_sessions`]). It then works
 //! through a [`Plan`] ([`Recovery::replay`]), while programs' new changes wait.
 //!
 //! Each change is either applied, or recorded in [`losses`](super::core::losses) and logged.
-//! [`locks`] decides which changes were made under a lock that is no longer ours. [`metadata`]
+//! [`locks`] gets the programs' locks back, unless another machine has taken one. [`metadata`]
 //! replays names and attributes, and [`data`] replays the content of files. [`restart`] prepares
 //! the same replay after a crash of the process.
 
@@ -38,6 +38,7 @@ use crate::env::task;
 use crate::types::SessionId;
 use crate::wire::queries::Query;
 
+pub(crate) use self::locks::Loans;
 pub(crate) use self::metadata::described;
 
 /// How long a replay waits for its data to be committed. Servers may be down for hours, and all
@@ -55,6 +56,7 @@ pub(crate) struct Recovery {
     pub(crate) flusher: Arc<Flusher>,
     pub(crate) grants: Arc<Grants>,
     pub(crate) locks: Arc<Locks>,
+    pub(crate) loans: Mutex<Loans>,
     pub(crate) inheritance: Mutex<Option<restart::Inheritance>, { rank::INHERITANCE }>,
     /// True while only the journal has the unsaved changes of an earlier process.
     pub(crate) is_loading: AtomicBool,
@@ -70,7 +72,7 @@ enum Outcome {
 }
 
 impl Recovery {
-    /// Drops the caches, grants and locks of each session that ends. Never returns.
+    /// Drops the caches and grants of each session that ends. Never returns.
     pub(crate) async fn forget_lost_sessions(
         self: Arc<Self>,
         mut lost: mpsc::UnboundedReceiver<SessionId>,
@@ -85,7 +87,8 @@ impl Recovery {
                 self.note_rollback();
             }
             self.clear_cache().await;
-            self.locks.lost(ended);
+            // The leader has forgotten which locks the programs wait for.
+            self.locks.waits.all_try();
             let mut files = self.files.all();
             // Open files are pinned first, because an overlay can keep millions of others in use.
             files.sort_by_cached_key(|file| file.state.lock().handles == 0);
@@ -156,12 +159,10 @@ impl Recovery {
                 Some((file.ino, born..=state.last_write.max(born)))
             };
             plan.add_data(self.files.all().iter().filter_map(unsaved));
-            let borrowed = match contact.recovering_since() {
-                Some(since) => self.borrow_locks(session, since, &mut plan).await,
-                None => Vec::new(),
-            };
+            if let Some(since) = contact.recovering_since() {
+                self.borrow_locks(session, since, &mut plan).await;
+            }
             self.work_through(session, &mut plan).await;
-            self.return_locks(session, borrowed).await;
             if self.session.id() == session {
                 break session;
             }
@@ -175,15 +176,22 @@ impl Recovery {
 
     /// Lets programs change things again, unless `session` has ended too.
     pub(crate) async fn finish(&self, session: SessionId) {
-        let has_lost = {
-            let losses = self.session.losses();
-            losses.count() > losses.count_before_recovery()
+        let has_lost = match self.session.recovering_since() {
+            _ if self.session.id() != session => return,
+            Some(_) => self.return_locks(session).await,
+            None => self.has_lost(),
         };
         if has_lost {
             tokio::time::sleep(REFUSAL_GRACE).await;
             self.session.journal.note_loss();
         }
         self.session.replayed(session);
+    }
+
+    /// Returns true if the latest recovery has lost a change or a lock.
+    pub(crate) fn has_lost(&self) -> bool {
+        let losses = self.session.losses();
+        losses.count() > losses.count_before_recovery()
     }
 
     /// Returns when the plan is empty or the session has ended.

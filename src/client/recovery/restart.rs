@@ -4,7 +4,6 @@
 use std::sync::atomic::Ordering::SeqCst;
 
 use super::Recovery;
-use super::locks::Borrowed;
 use crate::client::deferred_ops::delegations::Unsaved;
 use crate::client::journal::mutations::{InFlight, Reservation};
 use crate::client::journal::requests::Turn;
@@ -70,10 +69,9 @@ impl Recovery {
         self.load_deferred_ops();
         let kept_grants = self.load_data(inherited);
         self.is_loading.store(false, SeqCst);
+        self.loans.lock().inherit();
         self.locks.inherit().await;
         drop(turn);
-        let borrowed = self.session.journal.all().into_iter().map(|(ino, Borrowed)| ino);
-        self.return_locks(inherited.session, borrowed.collect()).await;
         kept_grants
     }
 

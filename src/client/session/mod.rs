@@ -208,6 +208,11 @@ impl Session {
         self.contact.borrow().is_recovering()
     }
 
+    /// See [`Contact::recovering_since`].
+    pub(crate) fn recovering_since(&self) -> Option<Duration> {
+        self.contact.borrow().recovering_since()
+    }
+
     /// Waits until the state of the session meets a condition, and returns that state.
     pub(crate) async fn when(&self, condition: impl FnMut(&Contact) -> bool) -> Contact {
         *self.contact.subscribe().wait_for(condition).await.expect("the sender is in `self`")

@@ -1,0 +1,108 @@
+//! Keeps track of the locks between the end of their session and the *verdict*, in which the
+//! [recovery](crate::client::recovery) either keeps or loses them all.
+//!
+//! No lock changes in that time, once the old session's replies have arrived. The recovery never
+//! takes a file's turn, because the turn's holder may be waiting for the verdict.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{FileLocks, Locks};
+use crate::client::core::lock_history::{EndedLocks, PlainLock, WasHeld};
+use crate::client::files::OpenFile;
+use crate::client::journal::mutations::LockRow;
+use crate::env::sometimes;
+use crate::types::{Ino, LockRequest, SessionId};
+
+impl Locks {
+    /// Waits for the verdict if one is pending, and returns the session that has the locks.
+    pub(crate) async fn when_decided(&self) -> SessionId {
+        self.session.when(|contact| contact.recovering_since().is_none()).await.session()
+    }
+
+    /// Returns true if a verdict is pending that could make this handle fail.
+    pub(crate) fn is_undecided(&self, open: &OpenFile) -> bool {
+        let has_lock = |file: Arc<FileLocks>| file.own.lock().handles().contains(&open.handle);
+        self.session.recovering_since().is_some()
+            && (self.find(open.file.ino).is_some_and(has_lock) || self.wal.would_fail(open.handle))
+    }
+
+    /// Waits until the outcome of every change that was sent is known and recorded.
+    pub(crate) async fn when_answered(&self) {
+        self.changing.closed().await;
+    }
+
+    /// Returns the requests that would take all the locks which programs hold.
+    pub(crate) fn held_requests(&self) -> Vec<LockRequest> {
+        let requests = self.held(|_| true).into_iter().map(|lock| LockRequest {
+            ino: lock.ino,
+            kind: lock.kind,
+            owner: lock.owner,
+            pid: lock.taker.map_or(0, |(pid, _)| pid),
+            range: lock.range,
+            mode: Some(lock.mode),
+        });
+        requests.collect()
+    }
+
+    /// Returns the files on which a lock of this mount has ended at or after `time`.
+    pub(crate) fn ended_since(&self, time: Duration) -> Vec<(Ino, WasHeld, EndedLocks)> {
+        let history = self.history.lock();
+        history.since(time).map(|(ino, held, locks)| (ino, held, locks.clone())).collect()
+    }
+
+    /// Drops all locks, and makes the handles fail through which they were taken.
+    pub(crate) fn lost(&self) {
+        let mut files: Vec<_> =
+            self.table.lock().iter().map(|(ino, file)| (*ino, Arc::clone(file))).collect();
+        files.retain(|(_, file)| !file.own.lock().is_empty());
+        if !files.is_empty() {
+            sometimes!("a mount loses its locks");
+            self.wal.fail_logs();
+        }
+        for (ino, file) in files {
+            let mut own = file.own.lock();
+            let Some(session) = own.latest_session() else { continue };
+            self.note_ended(ino, session, &own.all());
+            self.wal.note_lost_writers(ino, &own);
+            for handle in std::mem::take(&mut *own).handles() {
+                log::error!(
+                    "inode {ino}: a program's lock was lost with the session; the program gets \
+                     EIO, so restart it"
+                );
+                self.files.lose(handle);
+            }
+            self.session.journal.remove::<LockRow>(ino);
+        }
+    }
+
+    /// Adds locks to the history. Call this before they end, because the process may die then.
+    pub(super) fn note_ended(&self, ino: Ino, session: SessionId, locks: &[PlainLock]) {
+        if locks.is_empty() {
+            return;
+        }
+        let (mut history, journal) = (self.history.lock(), &self.session.journal);
+        let held = WasHeld { session, until: self.session.monotonic() };
+        let oldest_unsaved = || match self.session.recovering_since() {
+            // A replay also needs the locks under which its deferred operations were made.
+            Some(_) => Duration::ZERO,
+            None => self.files.oldest_unsaved().map_or(held.until, |made| made.min(held.until)),
+        };
+        let ended = history.ended(ino, held, locks);
+        if ended.is_long() {
+            ended.prune(oldest_unsaved());
+        }
+        journal.update(|rows| {
+            rows.put(ino, &held);
+            rows.put(ino, &*ended);
+        });
+        if history.is_long() {
+            for ino in history.prune(oldest_unsaved()) {
+                journal.update(|rows| {
+                    rows.remove::<WasHeld>(ino);
+                    rows.remove::<EndedLocks>(ino);
+                });
+            }
+        }
+    }
+}
