@@ -174,7 +174,7 @@ impl Shared {
         let key = name.map(|(dir, name)| NameKey::of(dir, name));
         self.known.looked_up(&self.nodes.attr(attr), key.unwrap_or_default());
         drop(self.releasing.lock());
-        self.fs.locks.wal.mark(attr.ino, name.and_then(|(_, name)| WalFile::of(name)));
+        name.inspect(|name| self.fs.locks.wal.learn_name(attr.ino, *name));
         // Another mount may remove the inode while the kernel uses it.
         if attr.kind != FileKind::Regular && !attr.ino.is_past() {
             self.fs.may_lose(attr.clone());

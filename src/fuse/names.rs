@@ -9,7 +9,6 @@ use super::metrics::Kind;
 use super::reader::Reader;
 use super::reply::Answer;
 use super::translate;
-use crate::client::WalFile;
 use crate::client::fs::{Caller, NewInode};
 use crate::types::{Attr, Errno};
 
@@ -110,11 +109,11 @@ pub(super) fn rename(
             my.unless_removed(&[dir, new_dir], renamed).await
         };
         answer!(reply, renamed.await, |moved| {
-            for (ino, (key, name)) in
-                moved.into_iter().zip([(names.1, &new_name), (names.0, &name)])
+            for (ino, (key, dir, name)) in
+                moved.into_iter().zip([(names.1, new_dir, &new_name), (names.0, dir, &name)])
             {
                 my.known.renamed(my.nodes.node(ino), key);
-                my.fs.locks.wal.mark(ino, WalFile::of(name));
+                my.fs.locks.wal.learn_name(ino, (dir, name));
             }
             reply.ok();
         });

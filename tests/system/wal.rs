@@ -1,4 +1,4 @@
-//! Tests in which two mounts compete for a SQLite database in WAL mode.
+//! Tests in which two mounts compete for a SQLite database, mostly in WAL mode.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -22,6 +22,7 @@ tests![
     nowalguard_lets_a_second_mount_in,
     a_refused_connection_works_once_the_holder_has_closed: Waits,
     a_holder_that_was_cut_off_overwrites_no_commit: Waits,
+    a_writer_that_was_cut_off_leaves_the_winners_journal_alone: Waits,
 ];
 
 const SOON: Duration = Duration::from_secs(90);
@@ -212,5 +213,40 @@ fn a_holder_that_was_cut_off_overwrites_no_commit() {
             let rows = Connection::open(&here.join(dir)).run("SELECT count(*) FROM rows;");
             (!rows.contains("disk I/O error")).then(|| assert_eq!(rows, "4"))
         });
+    }
+}
+
+fn a_writer_that_was_cut_off_leaves_the_winners_journal_alone() {
+    only_if_long("it waits for a session to end");
+    let mut hosts = Hosts::of(CLIENT, 3);
+    let (here, there) = (hosts.mnt(), hosts.mount(4));
+    // A loser without a first change opens its journal only after the outage.
+    let cases = ["delete", "truncate", "persist"].map(|mode| [(mode, INSERT), (mode, "")]).concat();
+    let losers = Vec::from_iter(cases.iter().enumerate().map(|(number, (mode, first))| {
+        let dir = number.to_string();
+        fs::create_dir(here.join(&dir)).expect("made");
+        let mut loser = Connection::open(&here.join(&dir));
+        let setup = format!("PRAGMA journal_mode = {mode}; CREATE TABLE rows(filling); {INSERT}");
+        assert_eq!(loser.run(&format!("{setup} BEGIN IMMEDIATE; {first}")), *mode);
+        (there.join(dir), loser)
+    }));
+    // A lost write would make the mount refuse removals anyway.
+    fs::File::open(&here).and_then(|dir| dir.sync_all()).expect("synced");
+    hosts.net.cut(CLIENT);
+    let winners = Vec::from_iter(losers.iter().map(|(dir, _)| {
+        let mut winner = Connection::open(dir);
+        assert_eq!(winner.run(&format!(".timeout 90000\nBEGIN IMMEDIATE; {INSERT}")), "");
+        winner
+    }));
+    hosts.net.heal();
+    wait_for("the mount has recovered", SOON, || fs::write(here.join("probe"), "").ok());
+    for ((dir, mut loser), mut winner) in losers.into_iter().zip(winners) {
+        let journal = || fs::read(dir.join("db-journal")).expect("the winner has a journal");
+        let before = journal();
+        assert_ne!(loser.run(&format!("{INSERT} COMMIT;")), "");
+        loser.close();
+        assert!(journal() == before, "the journal in {} has changed", dir.display());
+        assert_eq!(winner.run("COMMIT;"), "");
+        winner.has_rows(2);
     }
 }

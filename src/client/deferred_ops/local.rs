@@ -90,7 +90,7 @@ impl Fs {
             _ => !is_directory && self.is_file_state(attr.ino, is_closed_and_saved),
         };
         let attr = self.find_delegated(parent, name, is_fit).await?;
-        self.may_remove_wal(parent, name).await.ok()?;
+        self.may_remove(parent, name).await.ok()?;
         let (ino, mut ops) = (attr.ino, self.session.deferred.lock());
         let ctime = self.unname(&mut ops, (parent, name, ino), |cache, entry| {
             cache.remove(entry, self.session.now(), self.session.monotonic())

@@ -41,6 +41,11 @@ impl Fs {
             self.release(handle).await;
             return Err(errno);
         }
+        if open.write
+            && let Some(database) = self.locks.wal.database_of(ino)
+        {
+            self.admit_writer(handle, database).await?;
+        }
         Ok(handle)
     }
 
@@ -202,6 +207,7 @@ impl Fs {
         if let Ok((_, ino)) = self.file_of(handle) {
             self.locks.closed(ino, handle).await;
         }
+        self.locks.wal.closed(handle);
         self.files.ino_of(handle).inspect(|ino| self.keep_pin_after_close(*ino));
         let Some(file) = self.files.close(handle, self.session.monotonic()) else {
             return;

@@ -1,14 +1,13 @@
 //! File locking operations: flock(2) and fcntl(2).
 
-use std::sync::atomic::Ordering;
-
 use bincode::{Decode, Encode};
 
 use super::{Fs, Handle};
 use crate::client::locks::Granted;
-use crate::client::locks::wal::WalFile;
 use crate::client::session::unpack;
-use crate::types::{Conflict, Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId};
+use crate::types::{
+    Conflict, Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
+};
 use crate::wire::queries::{Answer, Query};
 
 /// A program's request to lock or unlock a file; see [`LockRequest`].
@@ -40,7 +39,12 @@ impl Fs {
         }
     }
 
-    async fn get_lock_in(&self, session: SessionId, handle: Handle, lock: Lock) -> Result<Option<Conflict>, Errno> {
+    async fn get_lock_in(
+        &self,
+        session: SessionId,
+        handle: Handle,
+        lock: Lock,
+    ) -> Result<Option<Conflict>, Errno> {
         let (_, ino) = self.file_of(handle)?;
         if ino.is_past() {
             return Ok(None);
@@ -82,26 +86,6 @@ impl Fs {
     /// descriptors.
     pub async fn drop_locks(&self, ino: Ino, owner: LockOwner) {
         self.locks.process_closes(ino, owner).await;
-    }
-
-    /// Fails if the name is a [`WalFile`] of a database on which a program has lost its lock.
-    pub(in crate::client) async fn may_remove_wal(
-        &self,
-        parent: Ino,
-        name: &[u8],
-    ) -> Result<(), Errno> {
-        let Some((_, database)) = WalFile::parse(name) else { return Ok(()) };
-        let mut lost = self.files.all_open();
-        lost.retain(|open| open.is_lost.load(Ordering::Relaxed));
-        if lost.is_empty() || matches!(database, b"" | b"." | b"..") {
-            return Ok(());
-        }
-        let lookup = Query::Lookup { parent, name: database.to_vec() };
-        match unpack!(Answer::Attr, self.session.query_cached(lookup).await) {
-            Ok(attr) if lost.iter().any(|open| open.file.ino == attr.ino) => Err(Errno::Io),
-            Ok(_) | Err(Errno::NotFound) => Ok(()),
-            Err(errno) => Err(errno),
-        }
     }
 
     fn guards_wal(&self) -> bool {

@@ -22,6 +22,7 @@ mod referred;
 mod removed;
 mod requester;
 mod snapshots;
+mod sqlite;
 mod survey;
 mod writing;
 mod xattrs;

@@ -8,6 +8,7 @@ use crate::client::file::File;
 use crate::client::files::{CREATION, Unlinking};
 use crate::client::follower::Follower;
 use crate::client::journal::requests::{self, Step};
+use crate::client::locks::wal::Database;
 use crate::client::session::{unpack, wrong_reply};
 use crate::env::sometimes;
 use crate::types::level::{CHAINS_LEVEL, RENAME_AFTER_LEVEL, WHITEOUT_LEVEL};
@@ -71,6 +72,7 @@ impl Fs {
             if let Some(attr) = self.changed_earlier(Step::Name).await {
                 return Ok(attr);
             }
+            self.may_change_name((parent, name)).await?;
             let ino = self.session.next_inode().await?;
             let delegate = new.kind == FileKind::Directory && self.may_defer();
             self.new_inode(session, creation(caller, (parent, name), ino, new, delegate)).await
@@ -90,10 +92,18 @@ impl Fs {
     ) -> Result<(Attr, Handle), Errno> {
         self.may_create(name)?;
         let new = NewInode { kind: FileKind::Regular, mode, rdev: 0, target: Vec::new() };
-        let op = |ino| creation(caller, (parent, name), ino, &new, true);
-        let attempt = |session| self.create_open(session, &op, open);
+        let op = &|ino| creation(caller, (parent, name), ino, &new, true);
+        let attempt = |session| async move {
+            self.may_change_name((parent, name)).await?;
+            self.create_open(session, op, open).await
+        };
         let created = self.session.change(Effect::Adds(&[(parent, name)]), attempt).await;
-        self.found_in(parent, created).await
+        let (attr, handle) = self.found_in(parent, created).await?;
+        if let Some(database) = Database::of_journal((parent, name)) {
+            // The file may have been created before an outage, and another mount may use it now.
+            self.admit_writer(handle, database).await?;
+        }
+        Ok((attr, handle))
     }
 
     /// Creates and opens a regular file without a name. If it is `linkable`, [`Self::link`] can
@@ -168,6 +178,7 @@ impl Fs {
     /// Creates a hard link.
     pub async fn link(&self, ino: Ino, parent: Ino, name: &[u8]) -> Result<Attr, Errno> {
         self.may_create(name)?;
+        self.may_change_name((parent, name)).await?;
         if let Some(file) = self.files.find(ino) {
             // The file may have no name yet. Keep its data even if it is closed before the reply
             // arrives.
@@ -184,7 +195,7 @@ impl Fs {
             if self.session.journal.receipt(Step::Name).is_some() {
                 return Ok(());
             }
-            self.may_remove_wal(parent, name).await?;
+            self.may_remove(parent, name).await?;
             let _losing = self.keep_what_is_open(parent, name).await?;
             let op = Op::Unlink { parent, name: name.to_vec() };
             let removed = unpack!(Reply::Removed, self.session.mutate(session, op).await)?;
@@ -255,6 +266,8 @@ impl Fs {
         if self.session.journal.receipt(Step::Name).is_some() {
             return Ok(Vec::new());
         }
+        self.may_change_name((parent, name)).await?;
+        self.may_change_name((new_parent, new_name)).await?;
         // RENAME_NOREPLACE is the safe way to claim a job in a directory that others may know.
         let is_plain = parent == new_parent
             && (mode == RenameMode::Replace

@@ -304,6 +304,7 @@ impl Fs {
             if let Some(attr) = self.changed_earlier(Step::Size).await {
                 return Ok((attr, session));
             }
+            self.may_change_journal(self.locks.wal.database_of(ino)).await?;
             let _order = file.order.lock().await;
             self.save_dirty_attrs(file).await?;
             if let Some(attr) = self.grants.acquire_and_truncate(session, file, size, mtime).await {

@@ -97,6 +97,7 @@ pub(crate) enum Table {
     DelegatedLocks,
     EndedLocks,
     ReclaimedLocks,
+    RollbackJournals,
 }
 
 /// The numbers beside the rows. The next release reads `Duty` and `Successor` during an upgrade.

@@ -1,6 +1,6 @@
-//! Keeps a SQLite database in WAL mode on one mount at a time.
+//! Keeps a SQLite database in WAL mode on one mount at a time, and protects rollback journals.
 //!
-//! The users of such a database map its index, `NAME-shm`. Two kernels do not keep a mapping
+//! The users of a WAL database map its index, `NAME-shm`. Two kernels do not keep a mapping
 //! coherent, so two mounts would overwrite each other's commits. Every user read-locks the index's
 //! [`USERS_BYTE`]. The first user write-locks that byte beforehand, and resets the index.
 //!
@@ -15,6 +15,11 @@
 //!    on `NAME` is lost, because the files may hold another mount's commits by then.
 //!
 //! The option `nowalguard` turns off rules 1 to 3.
+//!
+//! A rollback journal, `NAME-journal`, carries no lock either, so its handles fail as in rule 4.
+//! SQLite opens it only at a transaction's first change, and removes it by name. By then it may be
+//! another mount's journal. So this mount cannot change it while a handle that has lost an
+//! exclusive lock on `NAME` is open.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,6 +28,7 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 
 use crate::client::core::locks::OwnLocks;
+use crate::client::core::losses::Name;
 use crate::client::files::Files;
 use crate::client::fs::args::Handle;
 use crate::client::journal::{JournaledMap, tables};
@@ -31,8 +37,10 @@ use crate::client::session::Session;
 use crate::types::{Conflict, Ino, LockKind, LockMode, LockRange, LockRequest, SessionId};
 
 const USERS_BYTE: LockRange = LockRange { start: 128, end: 128 };
-/// The least time between two log lines about one index. SQLite tries a hundred times.
+/// The least time between two log lines about one file. SQLite tries a hundred times.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const WAL_MODE: &str = "a SQLite database in WAL mode";
+const LOST_WRITER: &str = "a local program that lost its locks has it open; restart that program";
 
 /// A file that SQLite keeps beside a database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
@@ -56,7 +64,21 @@ impl WalFile {
     }
 }
 
-/// Why an open handle of an index restricts the mount's first lock.
+/// The directory and name of the database to which a rollback journal belongs.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub(crate) struct Database {
+    pub(crate) dir: Ino,
+    pub(crate) name: Vec<u8>,
+}
+
+impl Database {
+    /// Returns `None` unless this is the name of a rollback journal.
+    pub(crate) fn of_journal((dir, name): Name<'_>) -> Option<Self> {
+        name.strip_suffix(b"-journal").map(|name| Self { dir, name: name.to_vec() })
+    }
+}
+
+/// Why an open handle restricts the mount's first lock on an index, or its changes to a journal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 enum Hazard {
     SkipsReset,
@@ -66,6 +88,7 @@ enum Hazard {
 tables! {
     WalFiles: Ino => WalFile,
     WalHandles: u64 => Hazard,
+    RollbackJournals: Ino => Database,
 }
 
 /// How a request for a lock proceeds.
@@ -81,7 +104,8 @@ pub(crate) struct WalGuard {
     files: Arc<Files>,
     /// A lock request carries no name, so files are marked when the kernel learns their names.
     marks: Mutex<JournaledMap<WalFile>>,
-    /// The entries of closed handles do not count, and leave when another is added.
+    journals: Mutex<JournaledMap<Database>>,
+    /// An earlier process may have left entries of closed handles, which do not count.
     hazards: Mutex<JournaledMap<Hazard>, { rank::WAL_HAZARDS }>,
     logged: Mutex<HashMap<Ino, Duration>>,
 }
@@ -90,6 +114,7 @@ impl WalGuard {
     pub(super) fn new(session: Arc<Session>, files: Arc<Files>) -> Self {
         Self {
             marks: Mutex::new(JournaledMap::new(&session.journal)),
+            journals: Mutex::new(JournaledMap::new(&session.journal)),
             hazards: Mutex::new(JournaledMap::new(&session.journal)),
             logged: Mutex::default(),
             session,
@@ -99,10 +124,18 @@ impl WalGuard {
 
     pub(crate) fn inherit(&self) {
         self.marks.lock().inherit();
+        self.journals.lock().inherit();
         self.hazards.lock().inherit();
     }
 
     /// Call this after counting the kernel's lookup, and before replying to it.
+    pub(crate) fn learn_name(&self, ino: Ino, name: Name<'_>) {
+        self.mark(ino, WalFile::of(name.1));
+        if let Some(database) = Database::of_journal(name).filter(|_| !ino.is_past()) {
+            self.journals.lock().insert(ino, database);
+        }
+    }
+
     pub(crate) fn mark(&self, ino: Ino, kind: Option<WalFile>) {
         if let Some(kind) = kind.filter(|_| !ino.is_past()) {
             self.marks.lock().insert(ino, kind);
@@ -110,11 +143,33 @@ impl WalGuard {
     }
 
     /// Drops the mark of a file that the kernel has forgotten, unless it `is_known` again.
-    pub(crate) fn unmark(&self, ino: Ino, is_known: impl FnOnce() -> bool) {
+    pub(crate) fn unmark(&self, ino: Ino, is_known: impl Fn() -> bool) {
         let mut marks = self.marks.lock();
         if marks.contains_key(&ino) && !is_known() {
             marks.remove(ino);
         }
+        drop(marks);
+        let mut journals = self.journals.lock();
+        if journals.contains_key(&ino) && !is_known() {
+            journals.remove(ino);
+        }
+    }
+
+    /// Returns `None` unless the file is a rollback journal.
+    pub(crate) fn database_of(&self, journal: Ino) -> Option<Database> {
+        self.journals.lock().get(&journal).cloned()
+    }
+
+    /// Returns true if an open handle has lost an exclusive lock on a file that `is_wanted`.
+    pub(crate) fn has_lost_writer(&self, is_wanted: impl Fn(Ino) -> bool) -> bool {
+        self.hazards.lock().iter().any(|(writer, hazard)| {
+            matches!(hazard, Hazard::LostWriter(ino) if is_wanted(*ino))
+                && self.files.is_open(Handle(*writer))
+        })
+    }
+
+    pub(crate) fn closed(&self, Handle(handle): Handle) {
+        self.hazards.lock().remove(handle);
     }
 
     /// Returns true if the request locks exactly the [`USERS_BYTE`] of an index.
@@ -135,19 +190,13 @@ impl WalGuard {
         if !self.covers(request) || own.has_posix_lock(USERS_BYTE) {
             return Verdict::Ordinary;
         }
-        let hazards = self.hazards.lock();
-        let has_lost_writer = hazards.iter().any(|(writer, hazard)| {
-            *hazard == Hazard::LostWriter(request.ino) && self.files.is_open(Handle(*writer))
-        });
-        if has_lost_writer {
-            self.log(
-                request.ino,
-                "a local program that lost its locks has it open; restart that program",
-            );
+        let skips_reset = self.hazards.lock().contains_key(&handle.0);
+        if self.has_lost_writer(|ino| ino == request.ino) {
+            self.log(request.ino, WAL_MODE, LOST_WRITER);
             Verdict::Refused
         } else if !is_on {
             Verdict::Ordinary
-        } else if request.mode == Some(LockMode::Shared) && hazards.contains_key(&handle.0) {
+        } else if request.mode == Some(LockMode::Shared) && skips_reset {
             Verdict::Refused
         } else if self.session.read_only() {
             // Such a client cannot take an exclusive lock, and cannot overwrite a commit either.
@@ -181,23 +230,37 @@ impl WalGuard {
         request.mode?.excludes(found.mode).then_some(found)
     }
 
-    /// Remembers the writers of an index whose locks are about to be dropped with their session.
+    /// Remembers the writers of a file whose locks are about to be dropped with their session.
     pub(super) fn note_lost_writers(&self, ino: Ino, own: &OwnLocks) {
-        if self.is_marked(ino, WalFile::Index) {
-            own.writers().for_each(|handle| self.add_hazard(handle, Hazard::LostWriter(ino)));
-        }
+        own.writers().for_each(|handle| self.add_hazard(handle, Hazard::LostWriter(ino)));
     }
 
+    /// Returns true if [`Self::fail_logs`] would fail this handle.
+    pub(crate) fn would_fail(&self, handle: Handle) -> bool {
+        self.files.ino_of(handle).is_some_and(|ino| {
+            self.is_marked(ino, WalFile::Log) || self.journals.lock().contains_key(&ino)
+        })
+    }
+
+    /// Fails the handles of all write-ahead logs and rollback journals.
     pub(super) fn fail_logs(&self) {
         for open in self.files.all_open() {
-            if self.is_marked(open.file.ino, WalFile::Log) {
+            if self.would_fail(open.handle) {
                 self.files.lose(open.handle);
             }
         }
     }
 
+    pub(crate) fn log_lost_writer(&self, database: Ino) {
+        self.log(database, "a change to the journal of a SQLite database", LOST_WRITER);
+    }
+
     pub(super) fn log_other_mount(&self, ino: Ino) {
-        self.log(ino, "another mount has it open; close it there, or use journal_mode=DELETE");
+        self.log(
+            ino,
+            WAL_MODE,
+            "another mount has it open; close it there, or use journal_mode=DELETE",
+        );
     }
 
     pub(crate) fn is_marked(&self, ino: Ino, kind: WalFile) -> bool {
@@ -206,20 +269,16 @@ impl WalGuard {
 
     fn add_hazard(&self, Handle(handle): Handle, hazard: Hazard) {
         let mut hazards = self.hazards.lock();
-        let closed = hazards.keys().copied().filter(|it| !self.files.is_open(Handle(*it)));
-        for closed in Vec::from_iter(closed) {
-            hazards.remove(closed);
-        }
         if !matches!(hazards.get(&handle), Some(Hazard::LostWriter(_))) {
             hazards.insert(handle, hazard);
         }
     }
 
-    fn log(&self, ino: Ino, reason: &str) {
+    fn log(&self, ino: Ino, subject: &str, reason: &str) {
         let (mut logged, now) = (self.logged.lock(), self.session.monotonic());
         logged.retain(|_, at| now < *at + LOG_INTERVAL);
         logged.entry(ino).or_insert_with(|| {
-            log::warn!("inode {ino}: a SQLite database in WAL mode is refused, because {reason}");
+            log::warn!("inode {ino}: {subject} is refused, because {reason}");
             now
         });
     }

@@ -1,14 +1,18 @@
-//! Scenarios of the locks with which SQLite opens a database in WAL mode.
+//! Scenarios of the locks with which SQLite opens a database in WAL mode, and of its journals.
 
 use bytes::Bytes;
+use tokio::join;
 
-use super::harness::{Client, soon, until};
+use super::harness::{Client, READ_WRITE, soon, until};
 use super::locks::posix;
+use super::tap::{Stage, ops};
 use crate::client::WalFile;
-use crate::client::fs::{Handle, Lock, Place};
+use crate::client::fs::{Handle, Lock, OpenMode, Place};
+use crate::sim::programs::{ROOT, new_inode};
 use crate::types::LockMode::{self, Exclusive, Shared};
-use crate::types::{Errno, Ino, LockOwner, LockRange};
+use crate::types::{Errno, FileKind, Ino, LockOwner, LockRange};
 use crate::wire::metadata::Request;
+use crate::wire::mutations::{Op, RenameMode};
 
 stories! { a_wal_database_stays_on_one_mount:
     only_one_mount_gets_the_users_byte,
@@ -17,6 +21,13 @@ stories! { a_wal_database_stays_on_one_mount:
     a_writer_that_lost_its_locks_can_do_no_harm,
 }
 
+stories! { a_loser_cannot_change_the_winners_journal:
+    a_journal_is_refused_until_the_lost_writer_closes,
+    a_lost_reader_does_not_block_the_journal,
+    a_journal_that_was_created_before_the_outage_is_not_opened_after_it,
+}
+
+const JOURNAL: &[u8] = b"db-journal";
 const REFUSED: Result<(), Errno> = Err(Errno::WouldBlock);
 const WRITER: u64 = 120;
 const USERS: u64 = 128;
@@ -29,6 +40,27 @@ impl Client<'_> {
     async fn open_index(&self, ino: Ino) -> Handle {
         self.fs.locks.wal.mark(ino, WalFile::of(b"db-shm"));
         self.open(ino).await
+    }
+
+    /// Ends the session, lets another mount lock the file briefly, and waits for the recovery.
+    async fn lose_lock_on(&self, ino: Ino) {
+        let (other, ended) = (self.other(), self.fs.session_id());
+        let take = async {
+            let handle = other.open(ino).await;
+            other.fs.set_lock(handle, posix(9, Exclusive), true).await.unwrap().keep();
+            other.fs.release(handle).await;
+        };
+        self.evict_and(take).await;
+        until(|| self.fs.session_id() != ended && self.fs.session.is_working()).await;
+    }
+
+    /// Locks a new file `db` in a directory that is not delegated. Returns both, and the handle.
+    async fn locked_database(&self, mode: LockMode) -> (Ino, Ino, Handle) {
+        let dir = self.make_directory().await;
+        let (ino, handle) = self.create_in(dir, "db").await;
+        self.try_lock(handle, posix(1, mode)).await.unwrap();
+        self.other().fs.lookup(dir, b"db").await.unwrap();
+        (dir, ino, handle)
     }
 
     async fn conflict(&self, handle: Handle, lock: Lock) -> Option<LockMode> {
@@ -90,7 +122,7 @@ async fn the_guard_adds_no_request_to_a_commit(client: &Client<'_>) {
 
 async fn a_writer_that_lost_its_locks_can_do_no_harm(old: &Client<'_>) {
     let dir = old.make_directory().await;
-    let (_, database) = old.create_in(dir, "db").await;
+    let (database_ino, database) = old.create_in(dir, "db").await;
     let (log_ino, log) = old.create_in(dir, "db-wal").await;
     let (ino, _) = old.create_in(dir, "db-shm").await;
     old.fs.locks.wal.mark(log_ino, WalFile::of(b"db-wal"));
@@ -103,8 +135,8 @@ async fn a_writer_that_lost_its_locks_can_do_no_harm(old: &Client<'_>) {
     // Each process gets the guard's state from the journal.
     let (evicted, client) = (old.successor().await, old.successor().await);
     old.hand_over(&evicted, async {}).await;
-    evicted.evict().await;
-    until(|| evicted.fs.check_handle(writer).is_err()).await;
+    evicted.lose_lock_on(database_ino).await;
+    assert_eq!(evicted.fs.check_handle(writer), Err(Errno::Io));
     evicted.hand_over(&client, async {}).await;
 
     let frame = Bytes::from_static(b"frame");
@@ -118,4 +150,53 @@ async fn a_writer_that_lost_its_locks_can_do_no_harm(old: &Client<'_>) {
     }
     client.fs.release(database).await;
     client.fs.unlink(dir, b"db-wal").await.unwrap();
+}
+
+async fn a_journal_is_refused_until_the_lost_writer_closes(old: &Client<'_>) {
+    let (dir, database, writer) = old.locked_database(Exclusive).await;
+    let (ino, journal) = old.create_in(dir, "db-journal").await;
+    old.fs.locks.wal.learn_name(ino, (dir, JOURNAL));
+    old.fs.sync_all().await.unwrap();
+    old.lose_lock_on(database).await;
+    let client = old.successor().await;
+    old.hand_over(&client, async {}).await;
+
+    let (fs, (unrelated, _)) = (&client.fs, client.create_in(dir, "other-journal").await);
+    let changes = [
+        fs.write(journal, Place::At(0), Bytes::from_static(b"page"), false).await.map(drop),
+        fs.open(ino, READ_WRITE).await.map(drop),
+        client.truncate(ino, 0).await.map(drop),
+        fs.create(ROOT, dir, JOURNAL, 0o644, READ_WRITE).await.map(drop),
+        fs.make(ROOT, dir, JOURNAL, new_inode(FileKind::Regular)).await.map(drop),
+        fs.link(unrelated, dir, JOURNAL).await.map(drop),
+        fs.rename(dir, JOURNAL, dir, b"moved", RenameMode::Replace).await,
+        fs.rename(dir, b"other-journal", dir, JOURNAL, RenameMode::Replace).await,
+        fs.unlink(dir, JOURNAL).await,
+    ];
+    assert_eq!(changes, [Err(Errno::Io); 9]);
+    assert_eq!(fs.handles_of(ino), [journal], "a refused open leaves no handle");
+    fs.open(ino, OpenMode { write: false, ..READ_WRITE }).await.expect("reading does no harm");
+    fs.release(writer).await;
+    client.open(ino).await;
+    fs.unlink(dir, JOURNAL).await.unwrap();
+}
+
+async fn a_lost_reader_does_not_block_the_journal(client: &Client<'_>) {
+    let (dir, database, _) = client.locked_database(Shared).await;
+    client.lose_lock_on(database).await;
+    client.create_in(dir, "db-journal").await;
+    client.fs.unlink(dir, JOURNAL).await.unwrap();
+}
+
+/// The reply arrives after the verdict, which therefore finds no handle to fail.
+async fn a_journal_that_was_created_before_the_outage_is_not_opened_after_it(client: &Client<'_>) {
+    let (dir, database, _) = client.locked_database(Exclusive).await;
+    let reply =
+        client.tap.hold(Stage::Reply, |call| ops(call).any(|op| matches!(op, Op::Create(_))));
+    let outage = async {
+        let _reply = soon(reply).await;
+        client.lose_lock_on(database).await;
+    };
+    let created = join!(outage, client.fs.create(ROOT, dir, JOURNAL, 0o644, READ_WRITE)).1;
+    assert_eq!(created.map(drop), Err(Errno::Io));
 }
