@@ -6,14 +6,15 @@ use std::path::{self, Path, PathBuf};
 use anyhow::{Context, bail};
 
 use super::defaults;
+use crate::env::system::mount_sync::sync_and_report;
 use crate::host::config::xattr;
 use crate::types::limits::REVOKED_ATTRIBUTE;
 
 /// Flush a mount's buffered writes and wait until they are durable.
 ///
-/// sync(1) does not reach FUSE filesystems. Calling fsync on a directory of the mount has the same
-/// effect as this command. If earlier writes were lost and no program has received the error, the
-/// command fails. It reports such a loss only once.
+/// sync(1) does not reach FUSE filesystems. This command fails if earlier changes were lost, unless
+/// the file's own fsync or close has reported that. It reports each loss once, to whichever user
+/// runs it first.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// A mountpoint, or any directory below one [default: the current directory if it is on a
@@ -47,7 +48,7 @@ fn sync(path: &Path) -> anyhow::Result<()> {
     if !path.is_dir() {
         bail!("{} is not a directory", path.display());
     }
-    let written = File::open(path).and_then(|dir| dir.sync_data());
+    let written = File::open(path).and_then(|dir| sync_and_report(&dir));
     written.with_context(|| {
         format!("not everything written to {} is durable (see the mount's log)", path.display())
     })

@@ -143,6 +143,9 @@ impl Grants {
                 (Some(before), Ok(attr)) => {
                     grants.granted(&file, &mut state, attr.clone(), session);
                     state.truncate(size);
+                    if size == 0 {
+                        grants.session.losses().discarded(ino);
+                    }
                     state.emptied |= size == 0 && before.size > 0;
                     grants.session.journal.record_file(ino, &state);
                 }

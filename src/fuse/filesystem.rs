@@ -35,6 +35,7 @@ use super::translate::{self, caller, file_type, permissions};
 use super::{content, feed, listings, names};
 use crate::client::fs::{Handle, NewInode, SetAttr};
 use crate::client::journal::requests::RESENT;
+use crate::env::system::mount_sync::is_sync_and_report;
 use crate::types::{self, Errno, FileKind, LockKind, LockRange};
 use crate::wire::feed::{ATTRIBUTE, TOUCH_ATTRIBUTE};
 
@@ -518,8 +519,8 @@ impl Filesystem for Adapter {
 
     /// Makes everything that this mount has buffered durable, as docs/mounting.md promises for
     /// fsync of any directory. fsync(2) does not report earlier losses elsewhere on the mount,
-    /// because they do not concern the calling program. fdatasync(2), which `okapifs sync` calls,
-    /// reports them.
+    /// because they do not concern the calling program. fdatasync(2) fails once for them, because
+    /// `okapifs sync` of version 0.3.0 relies on that.
     fn fsyncdir(
         &self,
         by: &Request,
@@ -671,20 +672,28 @@ impl Filesystem for Adapter {
         locks::set(self, by, (node, handle), (lock, mode), wait, reply);
     }
 
-    /// Fails with ENOTTY, because ioctls control devices and no file here is a device.
+    /// Serves `okapifs sync`. Other ioctls fail with ENOTTY, because no file here is a device.
     fn ioctl(
         &self,
         by: &Request,
-        _: INodeNo,
+        node: INodeNo,
         _: FileHandle,
         _: IoctlFlags,
-        _command: u32,
+        command: u32,
         _: &[u8],
         _room: u32,
         reply: ReplyIoctl,
     ) {
-        self.mine.fs.journal().note_request(by.request_id().0);
-        reply.error(fuser::Errno::ENOTTY);
+        if !is_sync_and_report(command) {
+            self.mine.fs.journal().note_request(by.request_id().0);
+            return reply.error(fuser::Errno::ENOTTY);
+        }
+        self.begin(Kind::Sync.on(self.ino(node)), by, reply, move |my, reply| async move {
+            let question = reply.question();
+            answer!(reply, my.fs.sync_and_report(|| !question.is_abandoned()).await, |()| {
+                reply.send(|reply| reply.ioctl(0, &[]));
+            });
+        });
     }
 
     /// Fails with ENOSYS. The kernel then treats regular files as always ready and does not ask

@@ -62,9 +62,9 @@
 //! # Deliberate omissions
 //!
 //! The adapter leaves permission checks to the kernel (`default_permissions` and POSIX ACLs), apart
-//! from the additional checks for snapshots in `reader`. It implements neither ioctl nor poll. The
-//! kernel handles locks on directories itself and sends no request for them, so they apply to this
-//! host only.
+//! from the additional checks for snapshots in `reader`. It does not implement poll, and its only
+//! ioctl serves `okapifs sync`. The kernel handles locks on directories itself and sends no request
+//! for them, so they apply to this host only.
 
 mod adapter;
 mod answer;

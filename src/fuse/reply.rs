@@ -55,7 +55,7 @@ macro_rules! answers {
 
 answers! {
     ReplyAttr ReplyCreate ReplyData ReplyDirectory ReplyDirectoryPlus ReplyEmpty ReplyEntry ReplyLock ReplyLseek
-    ReplyOpen ReplyStatfs ReplyStatx ReplyWrite ReplyXattr
+    ReplyIoctl ReplyOpen ReplyStatfs ReplyStatx ReplyWrite ReplyXattr
 }
 
 /// A request that is waiting for its reply.

@@ -41,11 +41,16 @@ impl Failures {
         self.last.filter(|failure| !failure.is_reported)
     }
 
-    /// Returns true if there is a failure that neither a handle nor an earlier call of this method
-    /// has reported.
+    /// Returns true if there is a failure that neither a handle nor [`Self::collect`] has reported.
+    pub(crate) fn is_uncollected(&self) -> bool {
+        self.collected < self.count && self.unreported().is_some()
+    }
+
+    /// Returns [`Self::is_uncollected`], which is false afterwards.
     pub(crate) fn collect(&mut self) -> bool {
-        let before = std::mem::replace(&mut self.collected, self.count);
-        before < self.count && self.unreported().is_some()
+        let was_uncollected = self.is_uncollected();
+        self.collected = self.count;
+        was_uncollected
     }
 
     /// Fails if there have been more failures than `seen`.

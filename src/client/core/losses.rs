@@ -4,10 +4,13 @@
 //! depends on them. `mv` between volumes is the typical case: it copies a file and then removes the
 //! original. The mount cannot see such dependencies, so it refuses the calls that could do harm.
 //! Every refusal ends by itself, so the mount stays usable without an administrator.
+//!
+//! Programs may ignore a refusal, and SQLite ignores a failed sync of a directory. So the mount
+//! also remembers each loss until `okapifs sync`, or the file's own fsync or close, has failed.
 
 use bincode::{Decode, Encode};
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use crate::types::{FileKind, Ino};
@@ -16,6 +19,8 @@ use crate::wire::deferred_ops::DeferredOp;
 /// After a loss that no call has reported, removals fail for this long, counted from the first
 /// attempt. One failure would not be enough, because `rm -r` continues with the next file.
 const GUARD_DURATION: Duration = Duration::from_secs(10);
+/// The maximum number of files that [`Reports`] lists, because no timeout removes them.
+const LISTED_MAX: usize = 1024;
 
 /// A name in a directory. The empty name stands for the content of a file.
 pub(crate) type Name<'a> = (Ino, &'a [u8]);
@@ -29,14 +34,21 @@ pub(crate) enum Effect<'a> {
     Destroys(&'a [Name<'a>]),
 }
 
+#[derive(Debug, Default)]
+pub(crate) struct LossTracker {
+    refusals: Losses,
+    reports: Reports,
+}
+
+/// The losses for which programs' calls fail.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub(crate) struct Losses {
     count: u64,
     /// The count when the latest recovery began.
     count_before_recovery: u64,
-    /// Whether a directory has lost something since the last `okapifs sync`.
+    /// Whether a directory has lost something since the last fdatasync of any directory.
     has_directory_loss: bool,
-    /// Inodes with a loss that no call has reported yet.
+    /// Inodes with a loss that no call has reported yet, until the guard ends.
     unreported: HashSet<Ino>,
     /// The removals that were refused because of the unreported losses, if any.
     guard: Option<Guard>,
@@ -46,6 +58,29 @@ pub(crate) struct Losses {
     directories: HashSet<Ino>,
 }
 
+/// The losses for which the next `okapifs sync` fails.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
+pub(crate) struct Reports {
+    /// Files that have lost a change in a replay.
+    lost: BTreeSet<Ino>,
+    /// Files whose present content lacks a write.
+    refused: BTreeSet<Ino>,
+    /// Whether there is a loss that no file's fsync can report, such as that of a name.
+    has_other_loss: bool,
+    /// Whether a directory's sync has failed since the latest loss in a replay.
+    has_failed_directory_sync: bool,
+}
+
+impl Reports {
+    fn limit_size(&mut self) {
+        if self.has_other_loss || self.lost.len().max(self.refused.len()) > LISTED_MAX {
+            self.has_other_loss = true;
+            self.lost.clear();
+            self.refused.clear();
+        }
+    }
+}
+
 #[derive(Clone, Debug, Encode, Decode)]
 struct Guard {
     until: Duration,
@@ -53,88 +88,124 @@ struct Guard {
     refused: HashSet<(Ino, Vec<u8>)>,
 }
 
-impl Losses {
+impl LossTracker {
     /// The number of losses so far. A call compares it before and after it waits.
     pub(crate) fn count(&self) -> u64 {
-        self.count
+        self.refusals.count
     }
 
-    /// Returns a copy for another process. A running guard starts again there.
-    pub(crate) fn for_successor(&self) -> Self {
-        Self { guard: None, ..self.clone() }
+    /// Returns the rows for another process. A running guard starts again there.
+    pub(crate) fn for_successor(&self) -> (Losses, Reports) {
+        (Losses { guard: None, ..self.refusals.clone() }, self.reports.clone())
+    }
+
+    /// Continues from another process's rows. Version 0.3.0 has no [`Reports`].
+    pub(crate) fn inherited(refusals: Option<Losses>, reports: Option<Reports>) -> Self {
+        let refusals = refusals.unwrap_or_default();
+        let reports = reports.unwrap_or_else(|| Reports {
+            lost: refusals.unreported.iter().copied().collect(),
+            has_other_loss: refusals.has_directory_loss,
+            ..Reports::default()
+        });
+        Self { refusals, reports }
     }
 
     /// Returns numbers that change whenever [`Self::for_successor`] does.
-    pub(crate) fn summary(&self) -> [u64; 6] {
-        let sizes = [self.unreported.len(), self.names.len(), self.directories.len()];
-        let [unreported, names, directories] = sizes.map(|size| size as u64);
-        let has_directory_loss = self.has_directory_loss.into();
-        [self.count, self.count_before_recovery, has_directory_loss, unreported, names, directories]
+    pub(crate) fn summary(&self) -> [u64; 10] {
+        let Self { refusals, reports } = self;
+        [
+            refusals.count,
+            refusals.count_before_recovery,
+            refusals.has_directory_loss.into(),
+            refusals.unreported.len() as u64,
+            refusals.names.len() as u64,
+            refusals.directories.len() as u64,
+            reports.lost.len() as u64,
+            reports.refused.len() as u64,
+            reports.has_other_loss.into(),
+            reports.has_failed_directory_sync.into(),
+        ]
     }
 
     pub(crate) fn recovery_begins(&mut self) {
-        self.count_before_recovery = self.count;
+        self.refusals.count_before_recovery = self.refusals.count;
     }
 
     pub(crate) fn count_before_recovery(&self) -> u64 {
-        self.count_before_recovery
+        self.refusals.count_before_recovery
     }
 
     /// The monitors have gone back to an older state, so any earlier change may be lost.
     pub(crate) fn note_rollback(&mut self) {
-        self.has_directory_loss = true;
+        self.note_other_loss();
     }
 
     /// Another machine has taken a lock that this mount held.
     pub(crate) fn note_lock(&mut self) {
-        self.count += 1;
+        self.refusals.count += 1;
     }
 
     /// Data or attributes of a file are lost.
     pub(crate) fn note_file(&mut self, ino: Ino) {
-        self.count += 1;
-        self.unreported.insert(ino);
-        self.guard = None;
+        self.refusals.count += 1;
+        self.refusals.unreported.insert(ino);
+        self.refusals.guard = None;
+        self.reports.has_failed_directory_sync = false;
+        self.reports.lost.insert(ino);
+        self.reports.limit_size();
+    }
+
+    /// A buffered write has failed. That alone refuses no change to other files.
+    pub(crate) fn note_failed_write(&mut self, ino: Ino) {
+        self.reports.refused.insert(ino);
+        self.reports.limit_size();
+    }
+
+    /// The file was emptied or removed, so its failed writes no longer matter.
+    pub(crate) fn discarded(&mut self, ino: Ino) {
+        self.reports.refused.remove(&ino);
     }
 
     /// Attributes of a directory are lost.
     pub(crate) fn note_directory(&mut self, dir: Ino) {
         self.note_file(dir);
-        self.directories.insert(dir);
-        self.has_directory_loss = true;
+        self.refusals.directories.insert(dir);
+        self.note_other_loss();
     }
 
     /// A creation, rename or removal is lost.
     pub(crate) fn note_op(&mut self, op: &DeferredOp) {
         self.note_file(op.ino());
         let Some(parent) = op.parent() else { return };
-        self.names.extend(op.new_name().map(|name| (parent, name.to_vec())));
-        self.directories.insert(parent);
-        self.has_directory_loss = true;
+        self.refusals.names.extend(op.new_name().map(|name| (parent, name.to_vec())));
+        self.refusals.directories.insert(parent);
+        self.note_other_loss();
         let directory = op.made().filter(|new| new.kind == FileKind::Directory);
-        self.directories.extend(directory.map(|new| new.ino));
+        self.refusals.directories.extend(directory.map(|new| new.ino));
     }
 
     /// An fsync or a close of the file has failed.
     pub(crate) fn reported(&mut self, ino: Ino) {
-        self.unreported.remove(&ino);
+        self.refusals.unreported.remove(&ino);
+        self.reports.lost.remove(&ino);
+        self.reports.refused.remove(&ino);
     }
 
     /// Returns true if the next call that removes this name may fail.
     pub(crate) fn protects(&self, (dir, name): Name<'_>) -> bool {
-        !self.unreported.is_empty()
-            || !self.names.is_empty() && self.names.contains(&(dir, name.to_vec()))
+        !self.refusals.unreported.is_empty()
+            || !self.refusals.names.is_empty()
+                && self.refusals.names.contains(&(dir, name.to_vec()))
     }
 
-    /// Returns true if a call that began when the count was `count_before` must fail. The failure
-    /// counts as a report.
+    /// Returns true if a call that began when the count was `count_before` must fail.
     pub(crate) fn take_refusal(
         &mut self,
         effect: Effect<'_>,
         count_before: u64,
         now: Duration,
     ) -> bool {
-        let has_waited_through_loss = self.count > count_before;
+        let has_waited_through_loss = self.refusals.count > count_before;
         match effect {
             Effect::Adds(_) if has_waited_through_loss => true,
             Effect::Adds(names) => {
@@ -148,43 +219,60 @@ impl Losses {
         }
     }
 
-    /// Decides whether an fsync of this directory fails. The failure counts as a report.
+    /// Decides whether an fsync of this directory fails. It fails once for a loss.
     pub(crate) fn take_for_directory(&mut self, dir: Ino) -> bool {
-        self.directories.remove(&dir) | self.take_unreported()
+        self.refusals.directories.remove(&dir) | self.take_unreported()
     }
 
-    /// Decides whether `okapifs sync` fails. The failure counts as a report.
+    /// Like [`Self::take_for_directory`], for the losses of all directories.
+    pub(crate) fn take_for_any_directory(&mut self) -> bool {
+        self.take_unreported() | std::mem::take(&mut self.refusals.has_directory_loss)
+    }
+
+    /// Decides whether `okapifs sync` fails. The failure reports every loss, and ends the guard.
     pub(crate) fn take_all(&mut self) -> bool {
-        self.take_unreported() | std::mem::take(&mut self.has_directory_loss)
+        self.end_guard();
+        self.refusals.has_directory_loss = false;
+        let Reports { lost, refused, has_other_loss, .. } = std::mem::take(&mut self.reports);
+        has_other_loss || !lost.is_empty() || !refused.is_empty()
+    }
+
+    fn note_other_loss(&mut self) {
+        (self.refusals.has_directory_loss, self.reports.has_other_loss) = (true, true);
     }
 
     fn take_guarded(&mut self, names: &[Name<'_>], now: Duration) -> bool {
-        if self.guard.as_ref().is_some_and(|guard| now >= guard.until) {
-            self.take_unreported();
+        if self.refusals.guard.as_ref().is_some_and(|guard| now >= guard.until) {
+            self.end_guard();
         }
-        if self.unreported.is_empty() {
+        if self.refusals.unreported.is_empty() {
             return false;
         }
         let new = || Guard { until: now + GUARD_DURATION, refused: HashSet::new() };
-        let refused = &mut self.guard.get_or_insert_with(new).refused;
+        let refused = &mut self.refusals.guard.get_or_insert_with(new).refused;
         let before = refused.len();
         refused.extend(names.iter().map(|(dir, name)| (*dir, name.to_vec())));
         refused.len() > before
     }
 
     fn take_unreported(&mut self) -> bool {
-        self.guard = None;
-        !std::mem::take(&mut self.unreported).is_empty()
+        !self.refusals.unreported.is_empty()
+            && !std::mem::replace(&mut self.reports.has_failed_directory_sync, true)
+    }
+
+    fn end_guard(&mut self) {
+        self.refusals.guard = None;
+        self.refusals.unreported.clear();
     }
 
     fn take_names(&mut self, names: &[Name<'_>]) -> bool {
-        let before = self.names.len();
+        let before = self.refusals.names.len();
         if before > 0 {
             for (dir, name) in names {
-                self.names.remove(&(*dir, name.to_vec()));
+                self.refusals.names.remove(&(*dir, name.to_vec()));
             }
         }
-        self.names.len() < before
+        self.refusals.names.len() < before
     }
 }
 
@@ -197,16 +285,16 @@ mod tests {
     const DIR: Ino = Ino(5);
     const FILE: Ino = Ino(6);
 
-    fn lost_claim() -> Losses {
+    fn lost_claim() -> LossTracker {
         let entry = Named { parent: DIR, name: b"job".to_vec(), ino: FILE };
         let new_name = b"job.taken".to_vec();
-        let mut losses = Losses::default();
+        let mut losses = LossTracker::default();
         losses.note_op(&DeferredOp::Rename { entry, new_name, time: Timestamp::default() });
         losses
     }
 
     /// Returns true if a removal that begins after the loss, at the given second, fails.
-    fn refuses(losses: &mut Losses, name: &str, second: u64) -> bool {
+    fn refuses(losses: &mut LossTracker, name: &str, second: u64) -> bool {
         let names = [(DIR, name.as_bytes())];
         losses.take_refusal(Effect::Destroys(&names), losses.count(), Duration::from_secs(second))
     }
@@ -231,7 +319,7 @@ mod tests {
 
     #[test]
     fn a_sync_of_the_mount_does_not_repeat_a_loss_that_fsync_reported() {
-        let mut losses = Losses::default();
+        let mut losses = LossTracker::default();
         losses.note_file(FILE);
         losses.reported(FILE);
         assert!(!losses.take_all());
@@ -240,9 +328,48 @@ mod tests {
     }
 
     #[test]
+    fn neither_a_directory_sync_nor_the_guard_uses_up_the_report() {
+        let mut losses = LossTracker::default();
+        for start in [0, 100] {
+            losses.note_file(FILE);
+            assert_eq!([(); 2].map(|()| losses.take_for_directory(DIR)), [true, false]);
+            assert!(!losses.take_for_any_directory());
+            assert!(refuses(&mut losses, "a", start) && !refuses(&mut losses, "b", start + 10));
+        }
+        losses.discarded(FILE);
+        assert_eq!([(); 2].map(|()| losses.take_all()), [true, false]);
+    }
+
+    #[test]
+    fn an_fsync_does_not_report_a_lost_name() {
+        let mut losses = lost_claim();
+        losses.reported(FILE);
+        assert!(losses.take_for_any_directory() && losses.take_all());
+    }
+
+    #[test]
+    fn failed_writes_are_remembered_in_bounded_space() {
+        let mut losses = LossTracker::default();
+        (0..=LISTED_MAX as u64).for_each(|ino| losses.note_failed_write(Ino(ino)));
+        assert!(losses.reports.refused.is_empty() && !refuses(&mut losses, "a", 0));
+        assert!(losses.take_all());
+    }
+
+    #[test]
+    fn the_losses_of_an_older_release_are_reported() {
+        let (mut data, mut name) = (LossTracker::default(), lost_claim());
+        data.note_file(FILE);
+        name.reported(FILE);
+        for old in [data, name] {
+            assert!(LossTracker::inherited(Some(old.refusals), None).take_all());
+        }
+    }
+
+    #[test]
     fn a_lost_name_stays_protected_after_the_loss_was_reported() {
         let mut losses = lost_claim();
         assert_eq!([(); 2].map(|()| losses.take_for_directory(DIR)), [true, false]);
+        assert!(losses.take_all());
         assert!(!refuses(&mut losses, "other", 0) && losses.protects((DIR, b"job.taken")));
         assert_eq!([(); 2].map(|()| refuses(&mut losses, "job.taken", 0)), [true, false]);
     }

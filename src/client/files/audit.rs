@@ -53,5 +53,5 @@ impl Files {
 /// finds nothing changes none of this, and is not recorded.
 fn effects_of(failures: &Failures) -> impl PartialEq + Debug + use<> {
     let last = failures.last.map(|failure| (failure.errno, failure.dv));
-    (failures.count(), last, failures.unreported().is_some(), failures.clone().collect())
+    (failures.count(), last, failures.unreported().is_some(), failures.is_uncollected())
 }

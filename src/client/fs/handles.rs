@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Fs, Handle, OpenMode};
 use crate::client::core::grant::Grant;
-use crate::client::core::losses::Losses;
+use crate::client::core::losses::LossTracker;
 use crate::client::deferred_ops::delegations::DeferredOps;
 use crate::client::file::{File, FileState};
 use crate::client::files::{OpenFile, Reading};
@@ -157,11 +157,9 @@ impl Fs {
             journal.reports(errno);
             journal.record_file(open.file.ino, &state);
             journal.record_handle(open);
-        }
-        drop(state);
-        if failure.is_err() {
             self.session.losses().reported(open.file.ino);
         }
+        drop(state);
         failure.and(journal.earlier_failure()).and(self.check_handle(handle))
     }
 
@@ -290,7 +288,25 @@ impl Fs {
         reported.and(self.session.journal.earlier_failure()).and(synced)
     }
 
-    /// Fails if there is an earlier loss that has not been reported, and marks it as reported.
+    /// Serves `okapifs sync`: saves everything, and fails if any loss remains unreported. It then
+    /// forgets those losses, provided that the program still `awaits_answer`.
+    pub(crate) async fn sync_and_report(
+        &self,
+        awaits_answer: impl FnOnce() -> bool,
+    ) -> Result<(), Errno> {
+        let synced = self.sync_all().await;
+        if self.session.is_revoked() {
+            return Err(Errno::Io);
+        }
+        if !awaits_answer() {
+            return Err(Errno::Interrupted);
+        }
+        let reported = self.tell_losses().and(self.session.report_loss(LossTracker::take_all));
+        reported.and(self.session.journal.earlier_failure()).and(synced)
+    }
+
+    /// Fails once if there is an earlier loss that has not been reported. `okapifs sync` still
+    /// reports that loss afterwards.
     pub fn tell_losses(&self) -> Result<(), Errno> {
         let (journal, mut outcome) = (&self.session.journal, Ok(()));
         for file in self.files.all() {
@@ -300,7 +316,7 @@ impl Fs {
                 journal.record_file(file.ino, &state);
             }
         }
-        self.session.report_loss(Losses::take_all).and(outcome)
+        self.session.report_loss(LossTracker::take_for_any_directory).and(outcome)
     }
 
     /// Commits a file's dirty data. A failure is reported here, and again through the file's

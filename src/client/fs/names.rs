@@ -399,6 +399,7 @@ impl Fs {
                 self.flusher.discard(&file, &mut state);
                 state.grant.revoked();
                 state.failures.last = None;
+                self.session.losses().discarded(ino);
             }
             self.session.journal.record_file(ino, &state);
         }

@@ -336,6 +336,9 @@ impl Fs {
             self.flusher.end_cut(file, state);
             let weight = state.buffer.weight();
             state.truncate(size);
+            if size == 0 {
+                self.session.losses().discarded(file.ino);
+            }
             self.flusher.note(file, state, weight);
             self.session.journal.record_file(file.ino, state);
             state.emptied |= size == 0 && before > 0;

@@ -63,6 +63,7 @@ impl Audit {
             Slots => session.audit_slots(self),
             Reservations => fs.flusher.audit_reservations(self),
             Losses => session.audit_losses(self),
+            LossReports => session.audit_loss_reports(self),
             DirtyFiles => unsaved.audit_descriptions(self),
             Data => unsaved.audit_data(self),
             LastWrites => unsaved.audit_last_writes(self, session),
@@ -77,13 +78,15 @@ impl Audit {
             Past => session.past.audit(self),
             Locks => locks.audit_held(self),
             LockHistory => locks.audit_history(self),
+            EndedLocks => locks.audit_ended(self),
             DelegatedLocks => locks.audit_delegations(self),
             ClosedOwners => locks.audit_closed_owners(self),
             LockWaits => locks.audit_waits(self),
             WalFiles => locks.wal.audit_marks(self),
             WalHandles => locks.wal.audit_hazards(self),
+            RollbackJournals => locks.wal.audit_journals(self),
             // Only a recovery borrows locks.
-            BorrowedLocks => self.allow_only(|_| false),
+            BorrowedLocks | ReclaimedLocks => self.allow_only(|_| false),
             Attempts | Receipts => self.allow_only(|id| session.requests.unclaimed().contains(&id)),
             // The simulator does not run the FUSE adapter.
             Terms | Inodes | CacheModes | Directories | Positions | Removals | Overlayfs

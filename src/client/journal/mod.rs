@@ -98,6 +98,7 @@ pub(crate) enum Table {
     EndedLocks,
     ReclaimedLocks,
     RollbackJournals,
+    LossReports,
 }
 
 /// The numbers beside the rows. The next release reads `Duty` and `Successor` during an upgrade.

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::rows::ClosedOwner;
 use super::{FileLocks, Locks};
-use crate::client::core::lock_history::WasHeld;
 use crate::client::core::locks::OwnLocks;
 use crate::client::journal::audit::Audit;
 use crate::client::journal::mutations::{DelegatedLocks, LockRow};
@@ -23,7 +22,13 @@ impl Locks {
     }
 
     pub(crate) fn audit_history(&self, audit: &mut Audit) {
-        audit.compare_all(self.session.journal.all::<WasHeld>(), self.held_since(Duration::ZERO));
+        let history = self.ended_since(Duration::ZERO);
+        audit.compare_rows(history.iter().map(|(ino, held, _)| (*ino, held)));
+    }
+
+    pub(crate) fn audit_ended(&self, audit: &mut Audit) {
+        let history = self.ended_since(Duration::ZERO);
+        audit.compare_rows(history.iter().map(|(ino, _, locks)| (*ino, locks)));
     }
 
     pub(crate) fn audit_delegations(&self, audit: &mut Audit) {

@@ -293,6 +293,10 @@ mod audit {
             audit.compare_map(&self.marks.lock());
         }
 
+        pub(crate) fn audit_journals(&self, audit: &mut Audit) {
+            audit.compare_map(&self.journals.lock());
+        }
+
         pub(crate) fn audit_hazards(&self, audit: &mut Audit) {
             audit.compare_map(&self.hazards.lock());
         }

@@ -32,6 +32,10 @@ impl Recovery {
             if state.failures.count() > 0 {
                 self.flusher.note_lost_writes();
             }
+            if state.failures.is_uncollected() {
+                // Version 0.3.0 has recorded this only in the file's row.
+                self.session.losses().note_failed_write(file.ino);
+            }
         }
         self.is_loading.store(true, SeqCst);
         *inheritance = Some(Inheritance { session, turn });

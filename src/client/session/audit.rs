@@ -37,7 +37,12 @@ impl Session {
     }
 
     pub(crate) fn audit_losses(&self, audit: &mut Audit) {
-        let losses = self.losses().for_successor();
-        audit.compare_unordered(&losses);
+        let (refusals, _) = self.losses().for_successor();
+        audit.compare_unordered(&refusals);
+    }
+
+    pub(crate) fn audit_loss_reports(&self, audit: &mut Audit) {
+        let (_, reports) = self.losses().for_successor();
+        audit.compare((), self.journal.get(()).unwrap_or_default(), reports);
     }
 }

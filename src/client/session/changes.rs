@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::{Session, unexpected};
 use crate::client::core::change_error::ChangeError;
-use crate::client::core::losses::{Effect, Losses};
+use crate::client::core::losses::{Effect, LossTracker};
 use crate::client::core::slots::{self, Taken};
 use crate::client::deferred_ops::delegations::DeferredSeq;
 use crate::client::follower::{Follower, Replies};
@@ -65,8 +65,9 @@ impl Session {
             if self.is_revoked() {
                 return Err(Errno::Io);
             }
-            let refuses =
-                |losses: &mut Losses| losses.take_refusal(effect, losses_before, self.monotonic());
+            let refuses = |losses: &mut LossTracker| {
+                losses.take_refusal(effect, losses_before, self.monotonic())
+            };
             self.report_loss(refuses).map_err(|_| refused_after_loss())?;
             let generation = self.key_generation();
             let outcome = attempt(session).await;
@@ -78,7 +79,10 @@ impl Session {
     }
 
     /// Fails with [`Errno::Io`] if `take` finds a loss for the running request to report.
-    pub(crate) fn report_loss(&self, take: impl FnOnce(&mut Losses) -> bool) -> Result<(), Errno> {
+    pub(crate) fn report_loss(
+        &self,
+        take: impl FnOnce(&mut LossTracker) -> bool,
+    ) -> Result<(), Errno> {
         let mut losses = self.losses();
         if take(&mut losses) { Err(self.journal.reports(Errno::Io)) } else { Ok(()) }
     }

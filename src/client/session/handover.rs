@@ -10,7 +10,7 @@ use tokio::sync::{MutexGuard, mpsc};
 
 use super::{Session, unexpected};
 use crate::client::core::contact::Contact;
-use crate::client::core::losses::Losses;
+use crate::client::core::losses::{LossTracker, Losses, Reports};
 use crate::client::core::slots::Slots;
 use crate::client::journal::mutations::InFlight;
 use crate::client::journal::{Dump, Journal, tables};
@@ -46,6 +46,7 @@ pub(crate) struct SessionRow {
 tables! {
     Session: () => SessionRow,
     Losses: () => Losses,
+    LossReports: () => Reports,
 }
 
 /// While this guard lives, no change is in flight, and the process sends nothing to the monitors.
@@ -62,23 +63,23 @@ impl Drop for Frozen<'_> {
     }
 }
 
-/// The locked [`Losses`]. Changes are recorded in the journal when this is dropped.
+/// The locked [`LossTracker`]. Changes are recorded in the journal when this is dropped.
 pub(crate) struct LossesGuard<'a> {
-    losses: mutex::MutexGuard<'a, Losses>,
-    before: [u64; 6],
+    losses: mutex::MutexGuard<'a, LossTracker>,
+    before: [u64; 10],
     journal: &'a Journal,
 }
 
 impl Deref for LossesGuard<'_> {
-    type Target = Losses;
+    type Target = LossTracker;
 
-    fn deref(&self) -> &Losses {
+    fn deref(&self) -> &LossTracker {
         &self.losses
     }
 }
 
 impl DerefMut for LossesGuard<'_> {
-    fn deref_mut(&mut self) -> &mut Losses {
+    fn deref_mut(&mut self) -> &mut LossTracker {
         &mut self.losses
     }
 }
@@ -90,7 +91,11 @@ impl Drop for LossesGuard<'_> {
             self.journal.note_loss();
         }
         if self.losses.summary() != self.before {
-            self.journal.put((), &self.losses.for_successor());
+            let (refusals, reports) = self.losses.for_successor();
+            self.journal.update(|rows| {
+                rows.put((), &refusals);
+                rows.put((), &reports);
+            });
         }
     }
 }
@@ -166,7 +171,7 @@ impl Session {
         self.journal.put((), &row);
         *self.nonce.lock() = row.nonce;
         self.client.lock().run_lock.clone_from(&row.run_lock);
-        *self.losses.lock() = self.journal.get(()).unwrap_or_default();
+        *self.losses.lock() = LossTracker::inherited(self.journal.get(()), self.journal.get(()));
         if row.lost.is_none() {
             self.losses().recovery_begins();
         }

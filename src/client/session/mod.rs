@@ -32,7 +32,7 @@ use self::ids::Ids;
 use super::core::contact::{Contact, Lease};
 use super::core::credits::{Credits, Spent};
 use super::core::id_map::IdMap;
-use super::core::losses::Losses;
+use super::core::losses::LossTracker;
 use super::core::slots::Slots;
 use super::deferred_ops::queue::DeferredQueue;
 use super::journal::Journal;
@@ -81,7 +81,7 @@ pub(crate) struct Session {
     has_ended: AtomicBool,
     lost: mpsc::UnboundedSender<SessionId>,
     /// Take no other lock while holding this one.
-    losses: Mutex<Losses>,
+    losses: Mutex<LossTracker>,
 
     // State that is exchanged when the session is opened or renewed.
     lease_length: Mutex<Duration>,

@@ -188,6 +188,7 @@ impl Flusher {
     /// Records a lost write, so that the programs that use the file get an error.
     pub(crate) fn fail(&self, ino: Ino, state: &mut FileState, errno: Errno) {
         self.note_lost_writes();
+        self.session.losses().note_failed_write(ino);
         state.failures.add(errno, state.map.dv());
         self.session.journal.record_file(ino, state);
     }

@@ -21,6 +21,7 @@ use crate::containers::mount::Mount;
 use crate::env::random::{Random, SystemRandom};
 use crate::env::system::beneath::{Dir, PathError};
 use crate::env::system::files::remove_if_exists;
+use crate::env::system::mount_sync::sync_and_report;
 use crate::fuse::MountEntry;
 use crate::host::agent::processes::Running;
 use crate::host::config::find::default_run_dir;
@@ -200,7 +201,7 @@ impl Drop for Locked<'_> {
 pub(super) fn sync(root: &Dir) -> Result<(), PathError> {
     let file = root.file("", OFlags::DIRECTORY)?;
     let pages = rustix::fs::syncfs(&file).map_err(root.error(""));
-    file.sync_data().map_err(root.error("")).and(pages)
+    sync_and_report(&file).map_err(root.error("")).and(pages)
 }
 
 /// Returns true for one of the driver's mounts, even where another mount of `/run` shows it again.

@@ -12,6 +12,7 @@ pub(crate) mod files;
 pub(crate) mod lock;
 pub(crate) mod memory;
 pub(crate) mod monitors;
+pub(crate) mod mount_sync;
 #[cfg(target_env = "gnu")]
 pub(crate) mod name_service;
 mod node;

@@ -28,6 +28,7 @@ mod janitor;
 mod journal;
 mod lock_delegations;
 mod locks;
+mod loss_reports;
 mod reading;
 mod recovery;
 mod replacing;
