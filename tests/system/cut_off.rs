@@ -243,6 +243,11 @@ fn originals_stay_when_their_copies_are_lost() {
     hosts.net.heal();
     assert_eq!(removing.join().expect("no panic"), [Some(libc::EIO); 3]);
     assert_eq!(originals.map(|name| read(&there.join(name))), originals);
+
+    let root = File::open(hosts.mnt()).expect("opened");
+    assert_eq!([(); 2].map(|()| errno(root.sync_data())), [Some(libc::EIO), None]);
+    let sync = |()| hosts.okapifs(&["sync", &hosts.mnt().to_string_lossy()]).status.code();
+    assert_eq!([(); 2].map(sync), [Some(1), Some(0)], "no other call uses up the report");
 }
 
 fn data_that_the_quota_refuses_is_parked() {
