@@ -1,19 +1,24 @@
 //! Tests in which a mount is cut off until it loses its session, while another mount keeps working.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::common::cluster::text;
 use crate::common::hosts::{CLIENT, Hosts};
-use crate::common::runner::tests;
+use crate::common::mounts::{finish, read_line, spawn};
+use crate::common::runner::{long, tests};
+use crate::common::wait_for;
+use crate::common::workloads::Workloads;
+use crate::posix::calls::Mapping;
 
 tests![
+    programs_continue_after_an_outage_and_a_restart_of_the_monitors: Waits,
     waiting_calls_succeed_and_see_the_present: Waits,
     data_is_not_replayed_under_a_lost_lock: Waits,
     a_released_lock_still_protects_unsaved_data: Waits,
@@ -103,6 +108,44 @@ fn change_while_cut_off(
     (0..10).find_map(attempt).expect("the mount defers changes")
 }
 
+/// With `--long`, each program has its own mount, and the outage lasts two minutes.
+fn programs_continue_after_an_outage_and_a_restart_of_the_monitors() {
+    let (mounts, outage) = if long() { (4, Duration::from_secs(120)) } else { (1, Duration::ZERO) };
+    let mut hosts = Hosts::of(CLIENT + mounts, 3);
+    let absent = CLIENT + 1..=CLIENT + mounts;
+    let mountpoints = Vec::from_iter(absent.clone().map(|host| hosts.mount(host)));
+    let mut programs = Workloads::with_locks(hosts.scratch(), &mountpoints, &hosts.mnt());
+    (0..5).for_each(|_| programs.none_is_stuck());
+
+    absent.for_each(|host| hosts.net.cut(host));
+    let since = Instant::now();
+    wait_for("only the connected mount has a session", HANGS, || {
+        (hosts.status()?["clients"].as_array()?.len() == 1).then_some(())
+    });
+    hosts.restart_monitors();
+    thread::sleep(outage.saturating_sub(since.elapsed()));
+    hosts.net.heal();
+
+    (0..5).for_each(|_| programs.none_is_stuck());
+    programs.finish();
+    assert!(!hosts.parked().exists(), "data was parked");
+    hosts.wait_healthy();
+    hosts.assert_clean();
+}
+
+/// Keeps a dirty page under a lock until its input ends. This runs in its own process, because a
+/// lost page would kill it with SIGBUS.
+pub(crate) fn change_a_locked_mapping(path: &Path) {
+    let file = synced(path, "old old");
+    file.lock().expect("locked");
+    let mapping = Mapping::of(&file, 7, libc::MAP_SHARED).expect("mapped");
+    mapping.write(0, b"one");
+    println!("dirty");
+    io::read_to_string(io::stdin()).expect("read");
+    mapping.write(4, b"two");
+    mapping.sync().expect("the page is written back");
+}
+
 fn waiting_calls_succeed_and_see_the_present() {
     type Call = fn(&Path) -> io::Result<()>;
     let calls: [(&str, Call); 9] = [
@@ -128,6 +171,8 @@ fn waiting_calls_succeed_and_see_the_present() {
     let (mut log, lock) = (synced(&here.join("log"), "first"), open(&here.join("lock")));
     let guarded = synced(&here.join("guarded"), "old");
     lock.lock().expect("locked");
+    let mut mapper = spawn(&here, "exec /proc/$PPID/exe --program map mapped");
+    assert_eq!(read_line(&mut mapper), "dirty\n");
 
     hosts.net.cut(CLIENT);
     guarded.write_all_at(b"new", 0).expect("buffered");
@@ -155,7 +200,13 @@ fn waiting_calls_succeed_and_see_the_present() {
     }
     guarded.sync_all().expect("no other machine has taken the lock");
     assert_eq!(read(&there.join("guarded")), "new");
-    assert_eq!(errno(lock.set_len(0)), Some(libc::EIO), "the lock has ended all the same");
+    lock.set_len(0).expect("the handle still works");
+    for name in ["lock", "mapped"] {
+        let refusal = open(&there.join(name)).try_lock();
+        assert!(matches!(refusal, Err(TryLockError::WouldBlock)), "{name} is no longer locked");
+    }
+    finish(mapper);
+    assert_eq!(read(&there.join("mapped")), "one two");
 }
 
 fn data_is_not_replayed_under_a_lost_lock() {
@@ -164,6 +215,8 @@ fn data_is_not_replayed_under_a_lost_lock() {
     let inos = [&locked, &beside].map(ino);
     synced(&here.join("draft"), "draft");
     locked.lock().expect("locked");
+    let uncontested = open(&here.join("uncontested"));
+    uncontested.lock().expect("locked");
     hosts.net.cut(CLIENT);
     [&locked, &beside].iter().for_each(|file| file.write_all_at(b"6", 0).expect("buffered"));
     let syncing = [locked, beside].map(|file| thread::spawn(move || errno(file.sync_all())));
@@ -178,6 +231,8 @@ fn data_is_not_replayed_under_a_lost_lock() {
     assert_eq!(["locked", "beside"].map(|name| read(&there.join(name))), ["5"; 2]);
     assert_eq!(inos.map(|ino| parked(&hosts, ino)), ["6"; 2]);
     assert!(!there.join("final").exists());
+    assert_eq!(errno(uncontested.set_len(0)), Some(libc::EIO), "one conflict costs all locks");
+    open(&there.join("uncontested")).try_lock().expect("it is free");
 }
 
 fn a_released_lock_still_protects_unsaved_data() {

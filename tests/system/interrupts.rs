@@ -16,6 +16,7 @@ use crate::common::cluster::{Cluster, is_stopped, send, success};
 use crate::common::files::Random;
 use crate::common::runner::{long, tests};
 use crate::common::wait_for;
+use crate::cut_off::change_a_locked_mapping;
 use crate::locks::close_and_lock;
 
 /// What SIGKILL may take.
@@ -71,6 +72,7 @@ pub(crate) fn program(words: &[String]) {
                 drop(File::open(Path::new(dir).join((number / 2).to_string())).expect("opened"));
             }
         }
+        ["map", path] => change_a_locked_mapping(Path::new(path)),
         ["close", one, two] => close_and_lock(Path::new(one), Path::new(two)),
         other => panic!("no such program: {other:?}"),
     }

@@ -28,6 +28,7 @@ use crate::common::mounts::{count, finish, read_line, shell, spawn};
 use crate::common::programs::{Programs, Rounds, Waits};
 use crate::common::runner::{assert_may_skip, only_if_long, skip, tests};
 use crate::common::tools::{cache_dir, is_installed, need};
+use crate::common::workloads::Workloads;
 use crate::common::{wait_for, wait_until};
 use crate::handover::{locks_and_their_waiters_survive, what_programs_hold_survives};
 use crate::identity::run_commands_with_labels;
@@ -61,6 +62,7 @@ tests![
     release_c3197f61_hands_over_open_files_and_bind_mounts,
     release_c3197f61_hands_over_locks_and_their_waiters,
     release_c3197f61_hands_over_delegated_locks,
+    release_c3197f61_hands_over_locks_that_then_survive_an_outage,
     release_c3197f61_hands_over_unsaved_writes,
     release_c3197f61_hands_over_unsaved_writes_with_encrypted_names,
 ];
@@ -280,6 +282,34 @@ fn release_c3197f61_hands_over_delegated_locks() {
     cluster.assert_clean();
 }
 
+/// The programs take their locks from the old daemon and the old monitors, and keep writing.
+fn release_c3197f61_hands_over_locks_that_then_survive_an_outage() {
+    let (mut cluster, upgrade) = before_an_upgrade("c3197f61");
+    let (mount, other) = (Mount::of(&cluster, &cluster.mnt()), cluster.add_mount());
+    let mut programs = Workloads::with_locks(cluster.scratch(), &[cluster.mnt()], &other);
+    let mut work_on = || (0..5).for_each(|_| programs.none_is_stuck());
+    work_on();
+    upgrade(&mount);
+    work_on();
+    upgrade_machine(&cluster);
+    work_on();
+    let daemon = mount.daemon();
+    let wait_for_session = |exists: bool| {
+        wait_for(&format!("the daemon has a session: {exists}"), 2 * DETECTION, || {
+            let status = status_of(&cluster.root())?;
+            let mut sessions = status["clients"].as_array()?.iter();
+            (sessions.any(|session| session["pid"] == daemon) == exists).then_some(())
+        });
+    };
+    wait_for_session(true);
+    send(daemon, libc::SIGSTOP);
+    wait_for_session(false);
+    send(daemon, libc::SIGCONT);
+    work_on();
+    programs.finish();
+    cluster.assert_clean();
+}
+
 fn release_9dd2eb13_hands_over_unsaved_writes() {
     unsaved_writes_are_handed_over("9dd2eb13");
 }
@@ -300,10 +330,7 @@ fn unsaved_writes_are_handed_over(commit: &str) {
         repeat_during(step, || append_line(&mut file, &mut written));
     };
     write_during(&|| upgrade(&mount));
-    write_during(&|| {
-        success(Command::new(cluster.scratch().join("okapifs")).arg("upgrade").arg(cluster.root()));
-        wait_for_level(&cluster);
-    });
+    write_during(&|| upgrade_machine(&cluster));
     write_during(&|| mount.crash());
     let seen = File::open(other.join("log")).expect("opened");
     assert!(seen.try_lock().is_err(), "the lock was lost");
@@ -404,6 +431,12 @@ fn before_an_upgrade(commit: &str) -> (Cluster, impl Fn(&Mount) + Sync) {
             installed
         );
     })
+}
+
+/// Replaces all processes with the installed program, and waits until the level has risen.
+fn upgrade_machine(cluster: &Cluster) {
+    success(Command::new(cluster.scratch().join("okapifs")).arg("upgrade").arg(cluster.root()));
+    wait_for_level(cluster);
 }
 
 fn wait_for_level(cluster: &Cluster) {

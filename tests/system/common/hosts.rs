@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The directories are created with the same commands that users run, and each process is started
-//! on its host as its agent would start it. Processes are never restarted, so they must recover
+//! on its host as its agent would start it. No agent restarts them, so they must recover
 //! from network failures on their own.
 
 use std::fs::{self, File};
@@ -165,6 +165,16 @@ impl Hosts {
     pub(crate) fn kill(&mut self, name: &str) {
         let found = self.processes.iter_mut().rfind(|(known, _)| known == name);
         found.expect("it was started").1.kill().expect("killed");
+    }
+
+    /// Kills all monitors, and starts them again once all are dead.
+    pub(crate) fn restart_monitors(&mut self) {
+        for (_, mut monitor) in self.processes.extract_if(.., |it| it.0.starts_with("monitor-")) {
+            monitor.kill().and_then(|()| monitor.wait()).expect("killed");
+        }
+        for host in 1..=MONITORS {
+            self.run(host, &format!("monitor-{host}"), &["monitor", "run"]);
+        }
     }
 
     fn root(&self) -> PathBuf {

@@ -62,6 +62,35 @@ const SQLITE: &str = r#"
     seq $n | sed p | cmp - <(sqlite3 "$THERE/db" 'select x from t order by x')
 "#;
 
+/// One connection in the journal mode `$MODE`, which is nearly always inside a transaction.
+const TRANSACTIONS: &str = r#"
+    coproc sqlite3 -batch -bail db
+    sqlite=$!
+    ask() { echo "$1;" >&"${COPROC[1]}"; read -r <&"${COPROC[0]}"; [ "$REPLY" = "$2" ]; }
+    ask "pragma journal_mode = $MODE" $MODE
+    ask 'create table t(x); begin; select 0' 0
+    while next; do
+        ask "commit; begin; insert into t values($n); select count(*) from t" $n
+    done
+    printf 'commit;\n.quit\n' >&"${COPROC[1]}"
+    wait $sqlite
+    [ "$(sqlite3 "$THERE/db" 'pragma integrity_check')" = ok ]
+    seq $n | cmp - <(sqlite3 "$THERE/db" 'select x from t order by x')
+"#;
+
+const FLOCK: &str = r#"
+    exec 3>> locked
+    flock 3
+    while next; do
+        echo $n >&3
+        echo $n >> beside
+    done
+    flock --nonblock "$THERE/locked" echo 'the lock was lost' && false
+    exec 3>&-
+    flock "$THERE/locked" true
+    for file in locked beside; do seq $n | cmp - "$THERE/$file"; done
+"#;
+
 const TAR: &str = r#"
     (
         cd "$LOCAL"
@@ -111,20 +140,35 @@ const POSTGRESQL: &str = r#"
     ! grep -E 'ERROR|PANIC|Input/output' "$LOCAL/server.log"
 "#;
 
-/// The programs of one mount. PostgreSQL runs only with `--long`.
+/// A group of running programs. PostgreSQL runs only with `--long`.
 pub(crate) struct Workloads(Vec<Script>);
 
 impl Workloads {
-    /// Starts them on each mountpoint, and checks them through the cluster's first mount. No loop
-    /// begins before all programs are set up, because the loops would starve the setups.
+    /// Starts a group on each mountpoint, and checks it through the cluster's first mount.
     pub(crate) fn start(cluster: &Cluster, mountpoints: &[PathBuf]) -> Vec<Self> {
         let mut all: Vec<Self> =
             mountpoints.iter().map(|at| Self::spawn(cluster, at, &cluster.mnt())).collect();
-        for script in all.iter_mut().flat_map(|workloads| &mut workloads.0) {
-            script.wait_until("is set up", |script| script.local.join("ready").exists());
-        }
-        fs::write(cluster.scratch().join("workloads/go"), "").expect("written");
+        begin_loops(cluster.scratch(), all.iter_mut().flat_map(|workloads| &mut workloads.0));
         all
+    }
+
+    /// Starts programs that keep their files open or locked. They are spread over the mountpoints,
+    /// and checked through `there`.
+    pub(crate) fn with_locks(scratch: &Path, mountpoints: &[PathBuf], there: &Path) -> Self {
+        need(&["bash", "sqlite3", "flock"]);
+        let [rollback, wal] = ["delete", "wal"].map(|mode| format!("MODE={mode}{TRANSACTIONS}"));
+        let mut scripts = vec![("rollback", &*rollback), ("wal", &*wal), ("flock", FLOCK)];
+        let mut tools = Vec::new();
+        if long() {
+            scripts.push(("postgresql", POSTGRESQL));
+            tools.push(("POSTGRESQL", prepare_postgresql(scratch)));
+        }
+        let placed = scripts.into_iter().zip(mountpoints.iter().cycle());
+        let mut all: Vec<Script> = placed
+            .map(|(script, here)| Script::spawn(script, [here, there, scratch], &tools))
+            .collect();
+        begin_loops(scratch, all.iter_mut());
+        Self(all)
     }
 
     fn spawn(cluster: &Cluster, here: &Path, there: &Path) -> Self {
@@ -134,11 +178,9 @@ impl Workloads {
         let mut tools = vec![("FSX", program("fsx", "0.3.2"))];
         if long() {
             scripts.push(("postgresql", POSTGRESQL));
-            tools.push(("POSTGRESQL", postgresql()));
-            let open = fs::Permissions::from_mode(0o755);
-            fs::set_permissions(cluster.scratch(), open).expect("changed");
+            tools.push(("POSTGRESQL", prepare_postgresql(cluster.scratch())));
         }
-        let home = Path::new("workloads").join(here.file_name().expect("a name"));
+        let home = home(here);
         fs::create_dir_all(cluster.scratch().join(&home)).expect("made");
         for seed in 0..4 {
             let config = cluster.scratch().join(&home).join(format!("fsx-{seed}.toml"));
@@ -146,17 +188,7 @@ impl Workloads {
             let sendfile = if long() { "sendfile = 0" } else { "sendfile = 2" };
             fs::write(config, fsx_config(seed).replace("sendfile = 2", sendfile)).expect("written");
         }
-        let start = |(name, script): (&str, &str)| {
-            let [here, there, local] =
-                [here, there, cluster.scratch()].map(|root| root.join(&home).join(name));
-            fs::create_dir_all(&here).and_then(|()| fs::create_dir(&local)).expect("made");
-            let output = File::create(local.join("output")).expect("made");
-            let mut bash = Command::new("bash");
-            bash.arg("-Eec").arg([PRELUDE, script].concat()).current_dir(here).process_group(0);
-            bash.envs(tools.clone()).env("THERE", there).env("LOCAL", &local);
-            bash.stdin(Stdio::null()).stdout(output.try_clone().expect("cloned")).stderr(output);
-            Script { child: bash.spawn().expect("bash can be run"), local }
-        };
+        let start = |script| Script::spawn(script, [here, there, cluster.scratch()], &tools);
         Self(scripts.into_iter().map(start).collect())
     }
 
@@ -191,12 +223,37 @@ impl Workloads {
     }
 }
 
+/// Returns the relative path of the directory for the programs of a mount.
+fn home(mountpoint: &Path) -> PathBuf {
+    Path::new("workloads").join(mountpoint.file_name().expect("a name"))
+}
+
+/// No loop begins before all programs are set up, because the loops would starve the setups.
+fn begin_loops<'a>(scratch: &Path, scripts: impl Iterator<Item = &'a mut Script>) {
+    for script in scripts {
+        script.wait_until("is set up", |script| script.local.join("ready").exists());
+    }
+    fs::write(scratch.join("workloads/go"), "").expect("written");
+}
+
 struct Script {
     child: Child,
     local: PathBuf,
 }
 
 impl Script {
+    /// The roots are the script's own mount, the other mount and a local directory.
+    fn spawn((name, script): (&str, &str), roots: [&Path; 3], tools: &[(&str, PathBuf)]) -> Self {
+        let [here, there, local] = roots.map(|root| root.join(home(roots[0])).join(name));
+        fs::create_dir_all(&here).and_then(|()| fs::create_dir_all(&local)).expect("made");
+        let output = File::create(local.join("output")).expect("made");
+        let mut bash = Command::new("bash");
+        bash.arg("-Eec").arg([PRELUDE, script].concat()).current_dir(here).process_group(0);
+        bash.envs(tools.iter().cloned()).env("THERE", there).env("LOCAL", &local);
+        bash.stdin(Stdio::null()).stdout(output.try_clone().expect("cloned")).stderr(output);
+        Self { child: bash.spawn().expect("bash can be run"), local }
+    }
+
     fn signal(&self, signal: i32) {
         // SAFETY: killpg(3) takes two numbers and touches no memory of ours.
         unsafe { libc::killpg(self.child.id().cast_signed(), signal) };
@@ -238,8 +295,10 @@ impl Drop for Script {
     }
 }
 
-/// The directory of PostgreSQL's server programs, which Debian keeps out of `PATH`.
-fn postgresql() -> PathBuf {
+/// Lets PostgreSQL's user enter `scratch`. Returns the directory of the server programs, which
+/// Debian keeps out of `PATH`.
+fn prepare_postgresql(scratch: &Path) -> PathBuf {
+    fs::set_permissions(scratch, fs::Permissions::from_mode(0o755)).expect("changed");
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let mut dirs = versions.map(|version| version.path().join("bin")).chain(["/usr/bin".into()]);
     dirs.find(|dir| dir.join("initdb").exists())

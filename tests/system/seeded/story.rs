@@ -1,13 +1,16 @@
 //! The course of one seed: it starts the threads, injects the faults, and checks the final state.
 
 use std::fs::{self, File, Permissions};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use std::{env, thread};
+
+use rustix::fs::{FlockOperation, fcntl_lock, flock};
+use rustix::io::Errno;
 
 use super::calls::{USER, as_user};
 use super::faults::{inject, wait_until_guarded};
@@ -30,6 +33,8 @@ pub(super) fn run(plan: Plan) {
     // The second user needs directories and files that it can change.
     let umask = rustix::process::umask(rustix::fs::Mode::empty());
     let (trees, readers) = (start_trees(&world), start_history_readers(&world));
+    let holders = start_lock_holders(&world);
+    holders.none_is_stuck();
     trees.none_is_stuck();
     rustix::process::umask(umask);
     trees.work_on(STEPS);
@@ -45,6 +50,7 @@ pub(super) fn run(plan: Plan) {
     begin("the final checks");
     trees.finish();
     readers.finish();
+    holders.finish();
     check_files(&world, &begin);
     check_cluster(&world);
 }
@@ -113,6 +119,32 @@ fn read_history(snapshot: &Path, rounds: Rounds) -> Waits {
         let refusal = as_user(USER, || File::open("private")).expect_err("history is private");
         assert_eq!(refusal.kind(), ErrorKind::PermissionDenied, "{refusal}");
     }
+    Waits::default()
+}
+
+/// On each mount, an idle program holds locks that no other program wants until the end.
+fn start_lock_holders(world: &World) -> Programs {
+    let mut programs = Programs::new(&world.volume(), "locks");
+    for (index, name) in ["holder-0", "holder-1"].into_iter().enumerate() {
+        let [here, there] = [index, 1 - index]
+            .map(|view| world.views[view].subtree.join(format!("volume/locks/{name}/file")));
+        programs.start(name, move |_, rounds| hold_locks(&here, &there, rounds));
+    }
+    programs
+}
+
+fn hold_locks(here: &Path, there: &Path, rounds: Rounds) -> Waits {
+    isolate_thread();
+    let exclusive = FlockOperation::NonBlockingLockExclusive;
+    let lock = |file: &File| [flock(file, exclusive), fcntl_lock(file, exclusive)];
+    let mut file = File::create(here).expect("created");
+    assert_eq!(lock(&file), [Ok(()); 2]);
+    rounds.for_each(|_| thread::sleep(Duration::from_millis(100)));
+    file.write_all(b"kept").and_then(|()| file.sync_all()).expect("the locked handle works");
+    let rival = File::options().write(true).open(there).expect("opened");
+    assert_eq!(lock(&rival), [Err(Errno::AGAIN); 2], "a lock on {here:?} was lost");
+    drop(file);
+    assert_eq!(lock(&rival), [Ok(()); 2], "a lock on {here:?} has outlived its handle");
     Waits::default()
 }
 
