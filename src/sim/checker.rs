@@ -11,8 +11,8 @@ pub(super) enum Checker {
     Content,
     /// No order of the calls on a tree explains their answers.
     Names,
-    /// Two locks conflicted, a free lock was refused, a lock vanished without an error, or a lock
-    /// call overtook a deferred operation.
+    /// Two locks conflicted, a free lock was refused, a lock vanished without an error or outlived
+    /// its program, or a lock call overtook a deferred operation.
     Locks,
     /// A snapshot did not show the file as it was, or changed afterwards.
     Snapshots,
@@ -21,7 +21,7 @@ pub(super) enum Checker {
     Holds,
     /// The change feed lost, repeated or reordered a change without a gap, or revealed too much.
     Feed,
-    /// A call failed, and no documented exception explains it.
+    /// A call failed or a change was lost without a documented reason, or a loss went unreported.
     Errors,
     /// A single fault delayed a call for longer than the manual says.
     Latency,

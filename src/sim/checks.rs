@@ -9,14 +9,14 @@ use anyhow::{Context, ensure};
 use tokio::time::{Instant, sleep};
 
 use super::checker::Checker;
-use super::cluster::{Cluster, Host};
+use super::cluster::{Cluster, Host, Mount};
 use super::overdue::Overdue;
 use crate::client::Fs;
 use crate::env::random::Random;
 use crate::env::sim::world;
 use crate::monitor::counted::View;
-use crate::monitor::namespace::check;
 use crate::monitor::namespace::query::{self, Exposure, Figures, Outage, ShardCounts};
+use crate::monitor::namespace::{check, courtesy};
 use crate::monitor::store::{Read, prefix_end};
 use crate::server::store::Store;
 use crate::tools::admin::payload;
@@ -172,6 +172,21 @@ fn counts_agree(state: &dyn Read, counts: &ShardCounts) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Checks that `okapifs sync` reports a lost name once, whatever calls have failed before it.
+pub(super) async fn check_loss_reports(cluster: &Cluster) {
+    for mount in cluster.mounts().into_iter().filter(Mount::has_lost_name) {
+        let syncs = mount.call(async |fs| {
+            let ignored = fs.sync_directory(fs.root()).await.and(fs.tell_losses());
+            log::info!("the sync of a directory: {ignored:?}");
+            [fs.sync_and_report(|| true).await, fs.sync_and_report(|| true).await]
+        });
+        if let Some(syncs) = syncs.await.filter(|syncs| *syncs != [Err(Errno::Io), Ok(())]) {
+            let name = &mount.process.machine.name;
+            Checker::Errors.fail(format_args!("{name} has lost a name, but syncs give {syncs:?}"));
+        }
+    }
+}
+
 /// Searches the monitors' disks, which hold their logs, for [`SECRET`].
 pub(super) fn check_secrets(cluster: &Cluster) {
     for Host { machine, .. } in cluster.of_role("monitor").map(Arc::as_ref) {
@@ -191,6 +206,11 @@ pub(super) async fn check_leaks(cluster: &Cluster) {
         mount.process.kill();
     }
     eventually(Checker::Leaks, async || nothing_is_left(cluster)).await;
+    if cluster.newest(only_absent_mounts_have_courtesy).is_err() {
+        // The leader searches once a minute. Sleeping through it is cheaper than simulating it.
+        tokio::time::advance(Duration::from_secs(60)).await;
+    }
+    eventually(Checker::Leaks, async || cluster.newest(only_absent_mounts_have_courtesy)).await;
     eventually(Checker::State, async || states_agree(cluster)).await;
 }
 
@@ -276,6 +296,16 @@ fn nothing_is_lent(state: &dyn Read) -> anyhow::Result<()> {
     for (tag, what) in [(b"KD/", "a lock delegation"), (b"UI/", "an inode reservation")] {
         ensure!(state.scan(tag, &prefix_end(tag)).next().is_none(), "an idle mount has {what}");
     }
+    Ok(())
+}
+
+/// The entries of a mount that has died stay for as long as the monitors remember its session.
+fn only_absent_mounts_have_courtesy(state: &dyn Read) -> anyhow::Result<()> {
+    let mut sessions = BTreeSet::from_iter(courtesy::entry_sessions(state)?);
+    for (evicted, _) in query::evicted_mounts(state)? {
+        sessions.remove(&evicted);
+    }
+    ensure!(sessions.is_empty(), "courtesy records still name the sessions {sessions:?}");
     Ok(())
 }
 

@@ -27,7 +27,7 @@ use super::store::SimStore;
 use crate::client::journal::Journal;
 use crate::client::{self, Fs, janitor};
 use crate::env::random::Random;
-use crate::env::sim::marks::LEADS;
+use crate::env::sim::marks::{LEADS, NAME_LOST};
 use crate::env::sim::process::{Machine, Process};
 use crate::env::sim::{DiskErrors, world};
 use crate::env::sometimes;
@@ -69,6 +69,9 @@ pub(super) struct Shape {
     pub(super) is_encrypted: bool,
     /// Programs only read on the last mount.
     pub(super) has_reader: bool,
+    /// Programs change and lock each file from one mount only, so an outage must cost nothing.
+    #[serde(default)]
+    pub(super) avoids_conflicts: bool,
     /// The monitors hold the cluster at this level until each of them is upgraded.
     pub(super) held_level: Option<u32>,
 }
@@ -121,6 +124,8 @@ pub(super) struct Mount {
     pub(super) process: Arc<Process>,
     pub(super) serving: Arc<Serving>,
     pub(super) first_session: SessionId,
+    /// How many names the earlier mounts of its machine have lost.
+    names_lost_before: u64,
     pub(super) setup: MountSetup,
 }
 
@@ -152,6 +157,7 @@ impl Shape {
         parity: 1,
         is_encrypted: false,
         has_reader: false,
+        avoids_conflicts: false,
         held_level: None,
     };
 
@@ -339,6 +345,11 @@ impl Cluster {
     pub(super) fn stripes(&self) -> Vec<StripeRecord> {
         let found = self.newest(|state| query::live_stripes(state, StripeId(0), usize::MAX));
         found.expect("it is in memory").0.into_iter().map(|(stripe, _)| stripe).collect()
+    }
+
+    /// Returns true if the manual allows that the locks of this session are lost.
+    pub(super) fn may_have_lost_locks(&self, session: SessionId) -> bool {
+        !self.shape.avoids_conflicts && !self.has_session(session)
     }
 
     /// Returns true until the monitors close the session.
@@ -563,6 +574,7 @@ impl Host {
             process,
             serving: serving.clone(),
             first_session,
+            names_lost_before: world::get().marks.count(NAME_LOST, &self.machine.name),
             setup,
         });
         loop {
@@ -626,6 +638,10 @@ impl Mount {
     /// request.
     pub(super) fn has_recorded_loss(&self) -> bool {
         self.serving.has_recorded_loss.load(Relaxed)
+    }
+
+    pub(super) fn has_lost_name(&self) -> bool {
+        world::get().marks.count(NAME_LOST, &self.process.machine.name) > self.names_lost_before
     }
 
     /// Runs `work` while the kernel refers to a file without having it open.

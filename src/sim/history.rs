@@ -141,6 +141,10 @@ impl<'a> History<'a> {
             );
         }
         let follows_loss = mount.has_recorded_loss();
+        let has_parked = || world::get().marks.count(DATA_PARKED, &mount.process.machine.name) > 0;
+        if self.cluster.shape.avoids_conflicts && (follows_loss || has_parked()) {
+            self.fail(Checker::Errors, ended, "a mount has lost something without a conflict");
+        }
         let host = self.cluster.host(&mount.process.machine.name);
         let answer = match answer {
             // docs/reference/mount-failures.md, "Network outages": a mount reports lost changes

@@ -2,13 +2,14 @@
 //!
 //! Each seed switches off about half of the kinds of calls and faults, so that the others meet more
 //! often (swarm testing; Groce et al., 2012). It also picks one kind of day: a storm of
-//! overlapping faults, mounts that stay away, single faults that must not delay any call for long,
-//! clients that become read-only, a reader that falls silent, or an upgrade. Every third seed has
-//! fast servers, unless it begins at an older level. A quarter of the seeds have one
-//! [lasting](super::lasting) fault instead of all others, and a tenth run out of
+//! overlapping faults, mounts that stay away with or without conflicts, single faults that must not
+//! delay any call for long, clients that become read-only, a reader that falls silent, or an
+//! upgrade. Every third seed has fast servers, unless it begins at an older level. A quarter of the
+//! seeds have one [lasting](super::lasting) fault instead of all others, and a tenth run out of
 //! [space](super::space).
 
 use std::fmt;
+use std::iter::repeat_with;
 
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +23,8 @@ use super::space::SmallDisks;
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::env::sim::marks::{
-    MARKS, MOVES_DOWN, PLACED, REBUILT, RECOVERS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
+    BORROWS_LOCKS, DATA_REPLAYED, KEEPS_LOCKS, LOSES_LOCKS, MARKS, MOVES_DOWN, OLD_REPLIES, PLACED,
+    REBUILT, RECOVERS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
 };
 use crate::env::sim::net::Flaw;
 
@@ -108,6 +110,7 @@ impl Plan {
         if random.below(4) == 0 {
             return Self::with_lasting_fault(seed, random, shape);
         }
+        shape.avoids_conflicts = day == 3;
         let weather = Weather { random, shape };
         let (mut faults, bound_ms) = match day {
             0 if monitors > 1 && servers > 2 => {
@@ -122,7 +125,9 @@ impl Plan {
             8 => (weather.silent_reader(&[]), Some(DEAD_READER_BOUND_MS)),
             _ => (weather.upgrade(), None),
         };
-        let programs = Vec::from_iter((0..2 + random.below(3)).map(|_| Spec::new(random)));
+        let count = 2 + random.below(3) as usize;
+        let fits = |spec: &Spec| !shape.avoids_conflicts || spec.takes_locks();
+        let programs = Vec::from_iter(repeat_with(|| Spec::new(random)).filter(fits).take(count));
         let has_small_sizes = random.below(2) == 0;
         // A mount has only 10 s to save its changes before it becomes read-only (docs/access.md).
         let may_stall = bound_ms.is_none() && day != 7;
@@ -132,6 +137,9 @@ impl Plan {
             } else if day == 7 {
                 weather.redirect(&mut faults, marks);
             }
+        }
+        if may_stall && programs.iter().any(Spec::takes_locks) {
+            faults.extend(weather.setbacks(&faults));
         }
         if may_stall && random.below(2) == 0 {
             faults.extend(weather.handovers());
@@ -414,6 +422,9 @@ impl Weather<'_> {
             faults.push(self.on_a_server(pick(random, &[FullDisk, FullDisk, NoInodes])));
         }
         match random.below(24) {
+            // All machines sleep through those days, so the record of a released lock can expire
+            // before the data that was written under it is saved.
+            1..6 if self.shape.avoids_conflicts => {}
             0 => faults.push(absence(
                 FAULTS_MS,
                 pick(random, &[Cut, CutIncoming, Sleep]),
@@ -490,6 +501,29 @@ impl Weather<'_> {
         (0..=random.below(3)).map(ambush).collect()
     }
 
+    /// An election, a crash or a second outage interrupts the recoveries from these faults.
+    fn setbacks(&self, faults: &[Timed]) -> Vec<Timed> {
+        use Kind::*;
+        let random = self.random;
+        let is_absence = |Timed { fault, lasts_ms, .. }: &&Timed| {
+            matches!(fault.kind, Cut | CutIncoming | CutOutgoing | Sleep)
+                && fault.machines == [MARKED]
+                && *lasts_ms >= 16_000
+        };
+        let verdict = if self.shape.avoids_conflicts { KEEPS_LOCKS } else { LOSES_LOCKS };
+        let steps = [RECOVERS, OLD_REPLIES, BORROWS_LOCKS, DATA_REPLAYED, KEEPS_LOCKS, verdict];
+        let setback = |absence: &Timed| {
+            let (kind, machine, lasts_ms) = match random.below(5) {
+                0 | 1 => (Crash, MARKED, 2000),
+                2 | 3 => (Kill, LEADER, 1000),
+                _ => (pick(random, &[Cut, CutIncoming]), MARKED, 17_000),
+            };
+            let (at_ms, mark) = (absence.at_ms + absence.lasts_ms, pick(random, &steps).to_owned());
+            Timed { at_ms, mark: Some(mark), lasts_ms, fault: Fault::new(kind, &[machine]) }
+        };
+        faults.iter().filter(is_absence).filter(|_| random.below(2) == 0).map(setback).collect()
+    }
+
     /// Makes a group of simultaneous faults strike at one of these marks instead.
     fn redirect(&self, faults: &mut [Timed], marks: &[&str]) {
         let (at_ms, mark) = (pick(self.random, faults).at_ms, pick(self.random, marks));
@@ -523,7 +557,7 @@ impl Weather<'_> {
             "a mount restarts",
             "a mutation is cancelled",
             "a mount is frozen",
-            "data is replayed",
+            DATA_REPLAYED,
             "a name is replayed",
             RECOVERS,
         ];
@@ -660,6 +694,9 @@ impl fmt::Display for Plan {
         }
         for (setup, number) in self.mounts.iter().zip(1..) {
             writeln!(f, "  mount-{number}: {setup:?}")?;
+        }
+        if self.shape.avoids_conflicts {
+            writeln!(f, "  the programs avoid conflicts between mounts")?;
         }
         if self.has_claim {
             writeln!(f, "  the mounts' machines compete for a claim")?;

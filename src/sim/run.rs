@@ -58,6 +58,7 @@ pub(super) fn run(plan: Plan) -> ! {
             }
         };
         let (programs, ()) = work(cluster, home, &plan.programs, bound, script).await;
+        checks::check_loss_reports(cluster).await;
         checks::check_secrets(cluster);
         administrator::allow_deleting(cluster).await;
         tiers::check_at_rest(cluster).await;

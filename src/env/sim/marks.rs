@@ -21,6 +21,11 @@ pub(crate) const VOTERS_CHANGE: [&str; 2] =
 pub(crate) const MOVES_DOWN: &str = "shards move down";
 pub(crate) const REBUILT: &str = "a shard is rebuilt";
 pub(crate) const RECOVERS: &str = "a mount begins to recover";
+pub(crate) const OLD_REPLIES: &str = "old replies are requested";
+pub(crate) const BORROWS_LOCKS: &str = "a mount borrows its locks";
+pub(crate) const KEEPS_LOCKS: &str = "a mount keeps its locks";
+pub(crate) const LOSES_LOCKS: &str = "a mount loses its locks";
+pub(crate) const DATA_REPLAYED: &str = "data is replayed";
 pub(crate) const DATA_PARKED: &str = "data is parked";
 pub(crate) const NAME_LOST: &str = "a name is lost";
 pub(crate) const PLACED: &str = "a stripe is placed";
@@ -77,8 +82,11 @@ pub(crate) const MARKS: &[&str] = &[
     "a hold is recalled",
     "a mount is fenced or revoked",
     RECOVERS,
-    "old replies are requested",
-    "data is replayed",
+    OLD_REPLIES,
+    BORROWS_LOCKS,
+    KEEPS_LOCKS,
+    LOSES_LOCKS,
+    DATA_REPLAYED,
     DATA_PARKED,
     "the cluster refuses replayed data",
     "a name is replayed",

@@ -3,9 +3,11 @@
 //! Each process makes one call at a time, so its locks are known between its calls. During a call,
 //! they lie between two bounds.
 //!
-//! 1. Two processes never hold conflicting locks while both have their sessions.
+//! 1. Two processes never hold conflicting locks. A lock counts until its session ends. If the
+//!    process can still use it in a later session, it counts for the whole time in between.
 //! 2. A lock is reported as taken only if another process may have held it during the call.
-//! 3. F_GETLK reports a lock that another process has held throughout the call.
+//! 3. F_GETLK reports a lock that another process has held throughout the call, unless that
+//!    process's mount is away.
 
 use std::ops::Range;
 
@@ -27,6 +29,7 @@ pub(in crate::sim) enum Strength {
 
 /// The locks of one process over time, and the answers that it has got about other locks.
 pub(in crate::sim) struct Timeline {
+    /// The latest session in which the process is known to have had all its locks.
     pub(in crate::sim) owner: Owner,
     phases: Vec<Phase>,
     pub(in crate::sim) probes: Vec<Probe>,
@@ -34,6 +37,7 @@ pub(in crate::sim) struct Timeline {
 
 struct Phase {
     ticks: Range<Tick>,
+    owner: Owner,
     least: Held,
     most: Held,
 }
@@ -54,14 +58,20 @@ impl Strength {
 
 impl Timeline {
     pub(in crate::sim) fn new(owner: Owner) -> Self {
-        let phases = vec![Phase { ticks: 0..Tick::MAX, least: NOTHING, most: NOTHING }];
+        let phases = vec![Phase { ticks: 0..Tick::MAX, owner, least: NOTHING, most: NOTHING }];
         Self { owner, phases, probes: Vec::new() }
     }
 
     /// Records the bounds of the process's locks from this tick on.
     pub(in crate::sim) fn holds(&mut self, from: Tick, least: Held, most: Held) {
         self.phases.last_mut().expect("it begins with one").ticks.end = from;
-        self.phases.push(Phase { ticks: from..Tick::MAX, least, most });
+        self.phases.push(Phase { ticks: from..Tick::MAX, owner: self.owner, least, most });
+    }
+
+    /// Records that the process has kept its locks in a new session. It has no call in progress.
+    pub(in crate::sim) fn survives(&mut self, at: Tick, owner: Owner) {
+        self.owner = owner;
+        self.holds(at, self.most(), self.most());
     }
 
     /// Returns the locks that the process may hold now.
@@ -103,12 +113,13 @@ pub(in crate::sim) fn violation(
             let may_block = |(other, byte): (&Timeline, usize)| {
                 other.during(*began..*ended).any(|phase| phase.most[byte].excludes(*strength))
             };
+            let is_present = |phase: &Phase| fates(phase.owner, *ended) == Fate::Intact;
             let blocks = |(other, byte): (&Timeline, usize)| {
-                is_intact(other, *ended)
-                    && other.during(*began..*ended).all(|it| it.least[byte].excludes(*strength))
+                let mut phases = other.during(*began..*ended);
+                phases.all(|it| is_present(it) && it.least[byte].excludes(*strength))
             };
             // A replay borrows the locks of a lost session.
-            let has_losses = !timelines.iter().all(|it| is_intact(it, *ended));
+            let has_losses = !timelines.iter().all(|it| is_present(&it.phases[0]));
             if *is_taken && !has_losses && !rivals.any(may_block) {
                 return Some((*ended, "a free lock is reported as taken"));
             } else if !is_taken && rivals.any(blocks) {
@@ -144,6 +155,17 @@ mod tests {
         assert!(
             !is_broken(Exclusive, None, Fate::Evicted) && !is_broken(Shared, None, Fate::Intact)
         );
+    }
+
+    #[test]
+    fn no_lock_survives_a_brief_conflict() {
+        let (old, new) = (span(1, 1, 0, 0).by, span(1, 2, 0, 0).by);
+        let fates = |owner, at| if owner == old && at > 1 { Fate::Evicted } else { Fate::Intact };
+        let mut both = [Timeline::new(old), holder(2, Exclusive, 3..4)];
+        both[0].holds(1, [Shared; BYTES], [Shared; BYTES]);
+        assert!(violation(&both, None, &fates).is_none());
+        both[0].survives(5, new);
+        assert!(violation(&both, None, &fates).is_some());
     }
 
     #[test]

@@ -9,9 +9,11 @@
 //! 3. Exception to 1: a write that is not saved may be missing if its mount has died or lost its
 //!    session, or if the write or a later call on that file and mount has failed. The mount that
 //!    lost its session still reads the write itself, unless it has recorded a loss.
-//! 4. One mount at a time has the file's lock, until it unlocks or loses its session.
-//! 5. A write that was made under the lock is not replayed after another mount has had the lock.
-//!    The next fsync on its mount fails, unless another call has failed first.
+//! 4. One mount at a time has the file's lock, until it unlocks or loses its session. If the
+//!    handle still works in a later session, it has the lock again.
+//! 5. A write that was made under the lock is not replayed after another mount has had the lock,
+//!    even if the writer had released it. The next fsync on its mount fails, unless another call
+//!    has failed first.
 
 use std::collections::BTreeSet;
 use std::hash::Hash;
@@ -53,6 +55,8 @@ pub(in crate::sim) enum Call {
         is_granted: bool,
     },
     Unlock(Handle),
+    /// The handle has worked after a recovery, so it has lost no lock.
+    Survives(Handle),
     /// A lock call whose outcome is unknown, or a close, which unlocks a moment later.
     MayBeLocked(Handle),
 }
@@ -214,17 +218,18 @@ impl Register {
         if before.is_some_and(|holder| holder != (by, handle) && is_intact(holder.0)) {
             return None;
         }
-        self.restate(|writer, standing| {
-            (writer.pid != by.pid && standing == Standing::UnderLock).then_some(Standing::LockLost)
+        self.restate(|writer, standing| match (standing, writer.pid == by.pid) {
+            (Standing::UnderLock, false) => Some(Standing::LockLost),
+            // The holder in between has not looked at the file.
+            (Standing::LockLost, true) => Some(Standing::UnderLock),
+            _ => None,
         });
         Some(())
     }
 
-    fn unlock(&mut self, pid: i32, handle: Handle) {
-        self.holder.take_if(|holder| (holder.0.pid, holder.1) == (pid, handle));
-        self.restate(|by, standing| {
-            (by.pid == pid && standing == Standing::UnderLock).then_some(Standing::Plain)
-        });
+    /// Returns true if the handle had the lock.
+    fn unlock(&mut self, pid: i32, handle: Handle) -> bool {
+        self.holder.take_if(|holder| (holder.0.pid, holder.1) == (pid, handle)).is_some()
     }
 
     fn restate(&mut self, new: impl Fn(Owner, Standing) -> Option<Standing>) {
@@ -281,7 +286,12 @@ impl Register {
             Call::Failed => self.fail(by.pid, false),
             Call::Lock { handle, is_granted: true } => self.lock(handle, by, is_intact)?,
             Call::Lock { is_granted: false, .. } => _ = self.holder?,
-            Call::Unlock(handle) => self.unlock(by.pid, handle),
+            Call::Unlock(handle) => _ = self.unlock(by.pid, handle),
+            Call::Survives(handle) => {
+                if self.unlock(by.pid, handle) {
+                    self.holder = Some((by, handle));
+                }
+            }
             Call::MayBeLocked(handle) => {
                 self.unlock(by.pid, handle);
                 self.fail(by.pid, true);
@@ -410,6 +420,13 @@ mod tests {
         for wrong in [(2, read(5)), (1, Call::Sync)] {
             assert!(!is_explained(&[1], &[&lost[..], &[wrong]].concat()));
         }
+    }
+
+    #[test]
+    fn a_write_under_a_released_lock_does_not_appear_to_the_next_holder() {
+        let unlock = (1, Call::Unlock(Handle(1)));
+        let calls = [(1, LOCK), (1, Call::Write(5)), unlock, (2, LOCK), (2, read(0)), (2, read(5))];
+        assert!(is_explained(&[1], &calls[..5]) && !is_explained(&[1], &calls));
     }
 
     #[test]

@@ -161,8 +161,10 @@ impl<'a> File<'a> {
         let Some(handle) = self.open(mount).await else { return };
         let first = self.random.below(CELLS as u64) as usize;
         let count = 1 + self.random.below(pick(&self.random, &[1, CELLS - first]) as u64) as usize;
-        let is_reader = self.has_one_writer && mount.process.machine.name != WRITER;
-        let steps = if self.history.cluster.only_reads(mount) { READS } else { self.steps };
+        let (cluster, is_other) = (self.history.cluster, mount.process.machine.name != WRITER);
+        let is_reader = self.has_one_writer && is_other;
+        let only_reads = cluster.only_reads(mount) || cluster.shape.avoids_conflicts && is_other;
+        let steps = if only_reads { READS } else { self.steps };
         match pick(&self.random, steps) {
             Step::Write | Step::Truncate | Step::PunchHole | Step::WriteAndCut if is_reader => {
                 // A reader locks only briefly, or the writer would rarely get its turn.
@@ -343,10 +345,12 @@ impl<'a> File<'a> {
             };
             Ok(Content(parts.concat()))
         };
-        self.call(mount, handle, "read", read, |register, read| {
-            self.values(register, &read?.0).map(Call::Read)
-        })
-        .await;
+        let effect =
+            |register, read: Option<&Content>| self.values(register, &read?.0).map(Call::Read);
+        let (span, read) = self.call(mount, handle, "read", read, effect).await;
+        if read.is_some() && span.first == span.by && span.by.session != mount.first_session {
+            self.record(Span { began: span.ended, ..span }, |_| Some(Call::Survives(handle)));
+        }
     }
 
     async fn stat(&self, mount: &Mount, handle: Handle) {
@@ -596,7 +600,7 @@ impl<'a> File<'a> {
         let call = async |thread: &Thread<'_>| {
             let answer = thread.request(call).await;
             let locked_in = self.lockers.borrow().get(&(mount.process.pid, handle.0)).copied();
-            if locked_in.is_some_and(|session| !self.history.cluster.has_session(session)) {
+            if locked_in.is_some_and(|session| self.history.cluster.may_have_lost_locks(session)) {
                 thread.may_fail.set(true);
             }
             answer

@@ -2,10 +2,10 @@
 //!
 //! A conflict prevents lock delegations for a minute, so each round has new files. Each process
 //! begins with the calls that earn a delegation. The [model](crate::sim::models::locks) judges the
-//! answers. In addition, a process must learn of a lost lock, and a lock call must save the names
-//! that were created before it.
+//! answers. In addition, a process must learn of a lost lock, no lock may outlive its process, and
+//! a lock call must save the names that were created before it.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use crate::client::fs::{Handle, Lock};
 use crate::client::{Fs, WalFile};
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
+use crate::monitor::namespace::locks;
 use crate::sim::checker::Checker;
 use crate::sim::choices::pick;
 use crate::sim::cluster::Mount;
@@ -25,7 +26,7 @@ use crate::sim::crash::Thread;
 use crate::sim::history::{Fate, History, Span};
 use crate::sim::models::locks::Strength::{self, Exclusive, Shared, Unlocked};
 use crate::sim::models::locks::{BYTES, Held, NOTHING, Probe, Timeline, violation};
-use crate::types::{Errno, FileKind, Ino, LockKind, LockMode, LockOwner, LockRange};
+use crate::types::{Errno, FileKind, Ino, LockKind, LockMode, LockOwner, LockRange, SessionId};
 
 const PER_FILE: usize = BYTES / 2;
 /// The offset of the first byte that is locked in each file. The WAL guard covers it.
@@ -35,6 +36,8 @@ const CALLS_MAX: u64 = 8;
 const PAUSES_MS: [u64; 8] = [1, 1, 1, 20, 20, 20, 300, 1500];
 /// A close that takes this long may return before its locks are released.
 const UNLOCK_TIMEOUT: Duration = Duration::from_millis(400);
+/// Long enough after the last fault for a dead mount's session to end, and for others to recover.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(50);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Style {
@@ -51,21 +54,24 @@ pub(in crate::sim) struct Locks<'a> {
     dir: Ino,
     /// Numbers the names and the processes.
     last_number: Cell<u64>,
+    /// The files of all rounds.
+    files: RefCell<Vec<Ino>>,
 }
 
-/// A process that has both files open. It stops after a failure, or when its session has ended.
+/// A process that has both files open. It stops after a failure.
 struct Locker<'a> {
     program: &'a Locks<'a>,
     mount: &'a Mount,
     style: Style,
     id: LockOwner,
+    files: [Ino; 2],
     handles: Vec<Handle>,
     timeline: Timeline,
 }
 
 impl<'a> Locks<'a> {
     pub(super) fn new(history: History<'a>, random: SeededRandom, dir: Ino) -> Self {
-        Self { history, random, dir, last_number: Cell::new(0) }
+        Self { history, random, dir, last_number: Cell::new(0), files: RefCell::default() }
     }
 
     pub(super) async fn round(&self, mount: &Mount) -> Option<()> {
@@ -74,9 +80,11 @@ impl<'a> Locks<'a> {
         let style = pick(random, &[Style::Flock, Style::Ranges, Style::Ranges, Style::Wal]);
         let new_file = || self.make(mount, self.dir, FileKind::Regular);
         let files = [new_file().await?.1, new_file().await?.1];
+        self.files.borrow_mut().extend(files);
         let processes = (0..pick(random, &[2, 2, 3])).map(async |number| {
             self.pause().await;
-            let mount = if number == 0 { mount.clone() } else { pick(random, &mounts) };
+            let stays = number == 0 || cluster.shape.avoids_conflicts;
+            let mount = if stays { mount.clone() } else { pick(random, &mounts) };
             self.process(&mount, style, files).await
         });
         let timelines = Vec::from_iter(join_all(processes).await.into_iter().flatten());
@@ -85,6 +93,29 @@ impl<'a> Locks<'a> {
         let guarded = (style == Style::Wal && !may_be_read_only).then_some(0);
         let (at, why) = violation(&timelines, guarded, &|owner, at| self.history.fate(owner, at))?;
         self.history.fail(Checker::Locks, at, why)
+    }
+
+    /// Checks that all locks are released. All processes have exited.
+    pub(super) async fn finish(&self) {
+        let since = Instant::now();
+        for ino in self.files.take() {
+            while !self.holders(ino).is_empty() {
+                if since.elapsed() > RELEASE_TIMEOUT {
+                    let why = format_args!("a lock on inode {ino} has outlived its process");
+                    self.history.fail(Checker::Locks, self.history.now(), why);
+                }
+                sleep(Duration::from_millis(200)).await;
+            }
+        }
+    }
+
+    /// Returns the sessions for which the monitors have a lock on the file, or its delegation.
+    fn holders(&self, ino: Ino) -> Vec<SessionId> {
+        self.history.cluster.newest(|state| {
+            let table = locks::of(state, ino).expect("it is in memory");
+            let delegate = locks::delegate_of(state, ino).expect("it is in memory");
+            table.requests(ino).map(|(session, _)| session).chain(delegate).collect()
+        })
     }
 
     async fn process(&self, mount: &Mount, style: Style, files: [Ino; 2]) -> Option<Timeline> {
@@ -102,11 +133,11 @@ impl<'a> Locks<'a> {
         let what = format!("process {} opens {files:?} for {style:?}", id.0);
         let (span, opened) = self.history.calls(mount, what, &[], open).await;
         let timeline = Timeline::new(span.by);
-        let mut locker = Locker { program: self, mount, style, id, handles, timeline };
+        let mut locker = Locker { program: self, mount, style, id, files, handles, timeline };
         if opened.is_some() {
             locker.run().await;
         }
-        locker.close(files).await;
+        locker.close().await;
         opened.map(|_| locker.timeline)
     }
 
@@ -213,21 +244,19 @@ impl Locker<'_> {
         let (span, is_set) = self.call(what, &bytes, most, set).await;
         self.timeline.holds(span.began, least, most);
         let (is_set, history, owner) = (is_set?, &self.program.history, self.timeline.owner);
-        if span.by != owner {
-            if is_set && has_lock_in_file(least, &bytes) {
-                history.fail(Checker::Locks, span.ended, "a lock has vanished without an error");
-            }
-            return None;
-        }
-        if is_set && strength != Unlocked && history.fate(owner, span.began) == Fate::Evicted {
+        let has_locked = is_set && strength != Unlocked;
+        if has_locked && history.fate(span.by, span.began) == Fate::Evicted {
             history.fail(Checker::Locks, span.ended, "an evicted mount has granted a lock");
         }
         let after = if is_set { with(&|_| strength) } else { if_refused };
         self.timeline.holds(span.ended, after, after);
         if !is_set {
-            self.record(Probe { span, bytes, strength, is_taken: true });
+            self.record(Probe { span, bytes: bytes.clone(), strength, is_taken: true });
         }
-        Some(())
+        if span.by != owner && (has_locked || is_set && has_lock_in_file(least, &bytes)) {
+            self.must_hold(bytes.start / PER_FILE, span);
+        }
+        self.follow_session(span).await
     }
 
     async fn test(&mut self, bytes: Range<usize>, strength: Strength) -> Option<()> {
@@ -236,7 +265,42 @@ impl Locker<'_> {
         let what = format!("looks for a conflict with {strength:?}");
         let (span, is_taken) = self.call(what, &bytes, self.timeline.most(), test).await;
         self.record(Probe { span, bytes, strength, is_taken: is_taken? });
+        self.follow_session(span).await
+    }
+
+    /// If this call has ended in a new session, reads both files to learn whether the locks are
+    /// kept. Returns `None` if they are not.
+    async fn follow_session(&mut self, mut span: Span) -> Option<()> {
+        let history = &self.program.history;
+        while span.by != self.timeline.owner {
+            let may_fail = history.cluster.may_have_lost_locks(self.timeline.owner.session);
+            let read = async |thread: &Thread<'_>| {
+                thread.may_fail.set(may_fail);
+                for &handle in &self.handles {
+                    thread.request(move |fs| async move { fs.read(handle, 0, 1).await }).await?;
+                }
+                Ok(())
+            };
+            let what = format!("process {} reads its files", self.id.0);
+            let answer;
+            (span, answer) = history.calls(self.mount, what, &[], read).await;
+            answer?.ok()?;
+            if span.first == span.by {
+                self.timeline.survives(span.ended, span.by);
+                for byte in (0..BYTES).filter(|byte| self.timeline.most()[*byte] != Unlocked) {
+                    self.must_hold(byte / PER_FILE, span);
+                }
+            }
+        }
         Some(())
+    }
+
+    /// Checks that the session in which a call has just succeeded has a lock on this file.
+    fn must_hold(&self, file: usize, Span { by, ended, .. }: Span) {
+        let (history, holders) = (&self.program.history, self.program.holders(self.files[file]));
+        if history.cluster.has_session(by.session) && !holders.contains(&by.session) {
+            history.fail(Checker::Locks, ended, "a lock has vanished without an error");
+        }
     }
 
     fn record(&mut self, probe: Probe) {
@@ -272,7 +336,7 @@ impl Locker<'_> {
         let (history, session) = (&self.program.history, self.timeline.owner.session);
         let call = async |thread: &Thread<'_>| {
             let answer = thread.request(call).await;
-            if has_lock_in_file(most, bytes) && !history.cluster.has_session(session) {
+            if has_lock_in_file(most, bytes) && history.cluster.may_have_lost_locks(session) {
                 thread.may_fail.set(true);
             }
             answer
@@ -282,13 +346,13 @@ impl Locker<'_> {
         (span, answer.and_then(Result::ok))
     }
 
-    async fn close(&mut self, files: [Ino; 2]) {
+    async fn close(&mut self) {
         let (history, id, since) = (&self.program.history, self.id, Instant::now());
         // The kernel names the owner only for the locks of a process.
         let names_owner = self.style != Style::Flock && self.program.random.below(2) == 0;
         let exits = history.note(format_args!("process {} exits", id.0));
         self.timeline.holds(exits, NOTHING, self.timeline.most());
-        for (ino, &handle) in files.into_iter().zip(&self.handles) {
+        for (ino, &handle) in self.files.into_iter().zip(&self.handles) {
             let close = move |fs: Arc<Fs>| async move {
                 if names_owner {
                     fs.drop_locks(ino, id).await;

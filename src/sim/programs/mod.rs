@@ -151,6 +151,14 @@ impl Spec {
         }
     }
 
+    /// These programs are also the only ones that can avoid conflicts.
+    pub(super) fn takes_locks(&self) -> bool {
+        match &self.work {
+            Work::File { steps, .. } => steps.contains(&file::Step::Lock),
+            work => matches!(work, Work::Locks),
+        }
+    }
+
     /// Three small programs, each with all its steps.
     pub(super) fn usual() -> Vec<Self> {
         let works = [
@@ -296,7 +304,7 @@ impl<'a> Program<'a> {
             Self::Tree(tree) => tree.finish(mount).await,
             Self::Archive(archive) => archive.finish(mount).await,
             Self::Unpack(unpack) => unpack.finish(mount).await,
-            Self::Locks(_) => {}
+            Self::Locks(locks) => locks.finish().await,
             Self::Chmod(chmod) => chmod.finish(mount).await,
         }
     }
