@@ -9,6 +9,7 @@ use crate::client::core::dirty_attrs::merged;
 use crate::client::core::grant::Grant;
 use crate::client::file::{File, FileState};
 use crate::client::journal::requests;
+use crate::env::sometimes;
 use crate::types::level::ALL_DEFER_LEVEL;
 use crate::types::limits::CAPABILITY;
 use crate::types::{Attr, Errno, FileKind, Ino};
@@ -81,10 +82,14 @@ impl Fs {
         let only_ctime = is_exact && after == *base && changes.atime.or(changes.mtime).is_none();
         let changes = if only_ctime { AttrChanges::default() } else { changes };
         let may_wait = only_ctime || !state.is_clean();
-        let is_due = state.may_use() && base.size == 0 && may_wait && is_quiet(&state);
+        let is_due = state.may_use() && base.size == 0 && may_wait;
         // A pending access time would later overwrite the one that is set here.
         let is_latest = changes.atime.is_none() || state.accessed.is_none();
         if !(is_due && local.suit(base) && is_latest) {
+            return None;
+        }
+        if !is_quiet(&state) {
+            sometimes!("attributes are set while a command is in flight");
             return None;
         }
         let newer = HeldAttrs { ino: file.ino, changes, ctime: self.session.now() };

@@ -26,7 +26,7 @@ use crate::client::follower::Replies;
 use crate::client::fs::args::Handle;
 use crate::client::journal::mutations::{DelegatedLocks, LockRow};
 use crate::client::session::Coupling;
-use crate::env::{sometimes, task};
+use crate::env::{knob, sometimes, task};
 use crate::types::level::LOCK_DELEGATIONS_LEVEL;
 use crate::types::limits::DELEGATED_LOCKS_MAX;
 use crate::types::{Conflict, Errno, Ino, LockMode, LockRequest, SessionId};
@@ -82,7 +82,7 @@ impl Locks {
         let waits =
             may_wait && steps.iter().any(|it| held.table.first_against(session, it).is_some());
         // Each step can split one lock into three.
-        let fits = held.table.count() + 2 * steps.len() <= DELEGATED_LOCKS_MAX;
+        let fits = held.table.count() + 2 * steps.len() <= knob(DELEGATED_LOCKS_MAX, 4);
         {
             let mut own = file.own.lock();
             if fits && !waits && self.may_answer(held, session) {

@@ -196,6 +196,8 @@ fn announce(ready: &Ready, followers: &mut Vec<Follower>) -> Commit {
             last.get(ino).filter(|_| release).and_then(|at| only_piece(ready, *at));
         if state.last_piece().is_some() {
             followers.extend(state.follower.take().map(|follower| *follower));
+        } else if state.follower.is_some() && !is_only {
+            sometimes!("a rename waits for a later commit");
         }
         file.changed.notify_waiters();
         files.insert(*ino, (state.frozen[at].mtime, release));

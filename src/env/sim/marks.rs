@@ -94,6 +94,8 @@ pub(crate) const MARKS: &[&str] = &[
     "a change is refused after a loss",
     "a commit is refused",
     "a rename follows a commit",
+    "a rename waits for a later commit",
+    "attributes are set while a command is in flight",
     "a link is not tried",
     "a lock delegation is recalled",
     "a commit overtakes an earlier stripe",

@@ -88,9 +88,14 @@ fn run_test<F>(
     let name = path.split_once("::").expect("a path begins with the crate").1;
     if let Some(seed) = input().and_then(|input| input.strip_prefix(name)?.trim().parse().ok()) {
         enter(seed, has_small_sizes, async || {
-            if tokio::time::timeout(SCRIPT_TIMEOUT, test()).await.is_err() {
-                fail("Liveness", format_args!("the test still waits after {SCRIPT_TIMEOUT:?}"));
+            let mut script = Box::pin(test());
+            // The time is counted in steps, so that a jump over days uses up only one.
+            for _ in 0..30 {
+                if tokio::time::timeout(SCRIPT_TIMEOUT / 30, &mut script).await.is_ok() {
+                    return;
+                }
             }
+            fail("Liveness", format_args!("the test still waits after {SCRIPT_TIMEOUT:?}"));
         });
     }
     let failed = Vec::from_iter(seeds_in("OKAPIFS_SCHEDULE").unwrap_or(usual).filter(|seed| {

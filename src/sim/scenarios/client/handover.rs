@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 use tokio::join;
 
 use super::harness::{Client, content, soon, until, waits};
-use super::locks::posix;
+use super::locks::{flock, posix};
 use super::tap::Stage;
-use crate::client::fs::Place;
+use crate::client::fs::{Lock, Place};
 use crate::monitor::namespace::query;
 use crate::sim::handover::freeze;
 use crate::types::LockMode::Exclusive;
@@ -18,7 +18,8 @@ stories! { a_session_is_handed_over:
     locks_and_nameless_files_are_kept,
     an_unreported_write_error_is_still_reported,
     a_repeated_request_leaves_new_grants_alone,
-    a_session_that_ends_in_between_fails_the_locked_handles,
+    a_session_that_ends_in_between_keeps_its_locks,
+    a_lock_that_is_taken_in_between_fails_its_handle,
     the_old_client_continues_if_the_new_one_fails,
 }
 
@@ -89,7 +90,16 @@ async fn a_repeated_request_leaves_new_grants_alone(old: &Client<'_>) {
     new.fs.fsync(handle).await.unwrap();
 }
 
-async fn a_session_that_ends_in_between_fails_the_locked_handles(old: &Client<'_>) {
+async fn a_session_that_ends_in_between_keeps_its_locks(old: &Client<'_>) {
+    assert_eq!(fsync_after_expiry(old, flock(9, Exclusive)).await, Ok(()));
+}
+
+async fn a_lock_that_is_taken_in_between_fails_its_handle(old: &Client<'_>) {
+    assert_eq!(fsync_after_expiry(old, posix(9, Exclusive)).await, Err(Errno::Io));
+}
+
+/// The session of an fcntl(2) lock ends during the handover, and another mount takes `theirs`.
+async fn fsync_after_expiry(old: &Client<'_>, theirs: Lock) -> Result<(), Errno> {
     let (new, (ino, locked)) = (old.successor().await, old.create().await);
     let plain = old.open(ino).await;
     old.try_lock(locked, posix(1, Exclusive)).await.unwrap();
@@ -100,10 +110,11 @@ async fn a_session_that_ends_in_between_fails_the_locked_handles(old: &Client<'_
         while old.cluster.has_session(session) {
             waits(std::future::pending::<()>()).await;
         }
+        old.take_elsewhere(ino, theirs).await;
     };
     old.hand_over(&new, expires).await;
-    assert_eq!(new.fs.fsync(locked).await, Err(Errno::Io));
     assert_eq!(new.read(plain, 0, 100).await, b"saved");
+    new.fs.fsync(locked).await
 }
 
 async fn the_old_client_continues_if_the_new_one_fails(old: &Client<'_>) {

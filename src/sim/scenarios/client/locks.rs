@@ -23,10 +23,10 @@ stories! { locks_are_taken_and_released:
     a_lock_granted_to_an_interrupted_call_is_undone,
     an_undelivered_lock_leaves_the_previous_one,
     locks_end_when_their_descriptor_is_closed,
-        a_late_close_keeps_the_lock_of_a_new_file_with_the_same_owner,
-closing_does_not_wait_for_silent_monitors,
+    a_late_close_keeps_the_lock_of_a_new_file_with_the_same_owner,
+    closing_does_not_wait_for_silent_monitors,
     a_flock_is_released_before_it_is_converted,
-    a_lock_that_ended_with_the_session_is_reported,
+    a_lock_that_another_mount_has_taken_is_reported,
     readahead_on_a_closed_file_does_not_keep_its_lock,
 }
 
@@ -42,7 +42,7 @@ impl Client<'_> {
     }
 
     /// Asks for a lock, and returns when the monitors have queued the request.
-    async fn queue_for(&self, handle: Handle, lock: Lock) -> Waiting<'_> {
+    pub(super) async fn queue_for(&self, handle: Handle, lock: Lock) -> Waiting<'_> {
         let queued = self.tap.hold(Stage::Reply, |call| matches!(call, Request::AwaitLocks { .. }));
         match select(queued, self.lock(handle, lock)).await {
             Either::Left((_, waiting)) => waiting,
@@ -55,7 +55,7 @@ impl Client<'_> {
     }
 
     /// Returns the owners and the modes of the locks that the monitors have for a file.
-    fn holders(&self, ino: Ino) -> Vec<(u64, LockMode)> {
+    pub(super) fn holders(&self, ino: Ino) -> Vec<(u64, LockMode)> {
         let holders = self.cluster.newest(|state| locks::of(state, ino)).unwrap();
         let modes = holders.requests(ino).map(|(_, lock)| (lock.owner.0, lock.mode.unwrap()));
         let mut modes = Vec::from_iter(modes);
@@ -71,7 +71,7 @@ impl Client<'_> {
     }
 }
 
-fn is_lock(request: &Request) -> bool {
+pub(super) fn is_lock(request: &Request) -> bool {
     ops(request).any(|op| matches!(op, Op::Lock(_)))
 }
 
@@ -80,7 +80,7 @@ pub(super) fn posix(owner: u64, mode: LockMode) -> Lock {
     Lock { kind, owner: LockOwner(owner), pid: 5, range, mode: Some(mode) }
 }
 
-fn flock(owner: u64, mode: LockMode) -> Lock {
+pub(super) fn flock(owner: u64, mode: LockMode) -> Lock {
     Lock { kind: LockKind::Flock, ..posix(owner, mode) }
 }
 
@@ -187,12 +187,12 @@ async fn a_flock_is_released_before_it_is_converted(client: &Client<'_>) {
     assert_eq!(client.holders(ino), [(3 - winner, Exclusive)]);
 }
 
-async fn a_lock_that_ended_with_the_session_is_reported(client: &Client<'_>) {
+async fn a_lock_that_another_mount_has_taken_is_reported(client: &Client<'_>) {
     let (ino, holder) = client.create().await;
     let waiter = client.open(ino).await;
     client.try_lock(holder, posix(1, Exclusive)).await.unwrap();
     let waiting = client.queue_for(waiter, posix(2, Exclusive)).await;
-    client.evict().await;
+    client.evict_and(client.take_elsewhere(ino, posix(9, Shared))).await;
     client.fs.session.renew().await;
     waiting.await.expect("the waiter has lost nothing");
     assert_eq!(client.fs.read(holder, 0, 1).await, Err(Errno::Io));

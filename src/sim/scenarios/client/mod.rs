@@ -29,6 +29,7 @@ mod journal;
 mod lock_delegations;
 mod locks;
 mod loss_reports;
+mod outages;
 mod reading;
 mod recovery;
 mod replacing;

@@ -44,13 +44,8 @@ impl Client<'_> {
 
     /// Ends the session, lets another mount lock the file briefly, and waits for the recovery.
     async fn lose_lock_on(&self, ino: Ino) {
-        let (other, ended) = (self.other(), self.fs.session_id());
-        let take = async {
-            let handle = other.open(ino).await;
-            other.fs.set_lock(handle, posix(9, Exclusive), true).await.unwrap().keep();
-            other.fs.release(handle).await;
-        };
-        self.evict_and(take).await;
+        let ended = self.fs.session_id();
+        self.evict_and(self.take_elsewhere(ino, posix(9, Exclusive))).await;
         until(|| self.fs.session_id() != ended && self.fs.session.is_working()).await;
     }
 

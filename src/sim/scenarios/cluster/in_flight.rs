@@ -29,12 +29,12 @@ async fn just_after(mark: &str) {
     sleep(Duration::from_millis(1)).await;
 }
 
-fn byte(at: usize, mode: Option<LockMode>) -> Lock {
+pub(super) fn byte(at: usize, mode: Option<LockMode>) -> Lock {
     let range = LockRange { start: at as u64, end: at as u64 };
     Lock { kind: LockKind::Posix, owner: LockOwner(1), pid: 1, range, mode }
 }
 
-async fn set(files: &Files, handle: Handle, lock: Lock) -> Result<(), Errno> {
+pub(super) async fn set(files: &Files, handle: Handle, lock: Lock) -> Result<(), Errno> {
     let set = move |fs: Arc<Fs>| async move {
         fs.set_lock(handle, lock, false).await.map(|granted| granted.keep())
     };
@@ -42,9 +42,14 @@ async fn set(files: &Files, handle: Handle, lock: Lock) -> Result<(), Errno> {
 }
 
 /// Runs `fault` in each state of a delegation. Afterwards, the other mount must find exactly the
-/// locks that were granted, unless the holder has lost its session and gets an error. A lock call
-/// may fail only with `error`.
-async fn strike_each_state(cluster: &Cluster, error: Option<Errno>, fault: impl AsyncFn()) {
+/// locks that were granted, unless the holder has lost them and gets EIO. A lock call may fail only
+/// with `error`.
+async fn strike_each_state(
+    cluster: &Cluster,
+    is_evicted: bool,
+    error: Option<Errno>,
+    fault: impl AsyncFn(),
+) {
     let (holder, other) = (Files::on(cluster, 1), Files::on(cluster, 2));
     for mark in LOCK_DELEGATION {
         let (theirs, ours) = (other.open(mark).await.unwrap(), holder.open(mark).await.unwrap());
@@ -62,16 +67,17 @@ async fn strike_each_state(cluster: &Cluster, error: Option<Errno>, fault: impl 
             just_after(mark).await;
             fault().await;
         });
-        let is_evicted = error == Some(Errno::Io);
+        let is_lost = error == Some(Errno::Io);
         assert_eq!(cluster.has_session(session), !is_evicted, "{mark}");
+        let session = if is_lost { session } else { holder.0.session() };
         for (at, is_held) in held.into_iter().enumerate() {
             let test = move |fs: Arc<Fs>| async move {
                 fs.get_lock(theirs, byte(at, Some(Exclusive))).await
             };
             let found = other.call(test).await.unwrap().filter(|it| it.session == session);
-            assert_eq!(found.is_some(), is_held && !is_evicted, "byte {at} after {mark}");
+            assert_eq!(found.is_some(), is_held && !is_lost, "byte {at} after {mark}");
         }
-        assert_eq!(set(&holder, ours, byte(1, None)).await.err(), error.filter(|_| is_evicted));
+        assert_eq!(set(&holder, ours, byte(1, None)).await.err(), error.filter(|_| is_lost));
         set(&holder, idle, byte(2, None)).await.expect("this handle has held no lock");
         assert_eq!(cluster.newest(locks::delegations).unwrap(), []);
     }
@@ -80,7 +86,7 @@ async fn strike_each_state(cluster: &Cluster, error: Option<Errno>, fault: impl 
 #[test]
 fn delegated_locks_survive_a_killed_daemon() {
     scenario(Shape::SMALL, async |cluster| {
-        strike_each_state(cluster, None, async || cluster.mount(1).daemon().kill()).await;
+        strike_each_state(cluster, false, None, async || cluster.mount(1).daemon().kill()).await;
     });
 }
 
@@ -119,7 +125,7 @@ fn delegated_locks_survive_a_failover() {
             kill.during(cluster, marks.next(LEADS)).await;
             wait_until_healthy(cluster).await;
         };
-        strike_each_state(cluster, None, fail_over).await;
+        strike_each_state(cluster, false, None, fail_over).await;
     });
 }
 
@@ -132,16 +138,26 @@ fn delegated_locks_survive_a_change_of_the_policy() {
             Fault::new(Kind::ReadOnly, &["mount-1"]).during(cluster, check).await;
             cluster.mount(1).call(|fs| async move { fs.session.renew().await }).await;
         };
-        strike_each_state(cluster, Some(Errno::ReadOnly), make_read_only).await;
+        strike_each_state(cluster, false, Some(Errno::ReadOnly), make_read_only).await;
+    });
+}
+
+async fn evict(cluster: &Cluster) {
+    Fault::new(Kind::Cut, &["mount-1"]).during(cluster, sleep(Duration::from_secs(18))).await;
+    cluster.mount(1).call(async |fs| fs.session.when_recovered().await).await;
+}
+
+#[test]
+fn delegated_locks_survive_an_eviction() {
+    scenario(Shape::SMALL, async |cluster| {
+        strike_each_state(cluster, true, None, async || evict(cluster).await).await;
     });
 }
 
 #[test]
-fn an_eviction_fails_the_handles_with_delegated_locks() {
-    scenario(Shape::SMALL, async |cluster| {
-        let cut = Fault::new(Kind::Cut, &["mount-1"]);
-        let evict = async || cut.during(cluster, sleep(Duration::from_secs(18))).await;
-        strike_each_state(cluster, Some(Errno::Io), evict).await;
+fn an_eviction_at_level_5_fails_the_handles_with_delegated_locks() {
+    scenario(Shape { held_level: Some(5), ..Shape::SMALL }, async |cluster| {
+        strike_each_state(cluster, true, Some(Errno::Io), async || evict(cluster).await).await;
     });
 }
 

@@ -16,6 +16,7 @@ mod killed_mounts;
 mod lending;
 mod monitor_disks;
 mod network;
+mod outages;
 mod parity;
 mod races;
 mod reboots;

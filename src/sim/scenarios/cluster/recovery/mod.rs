@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use self::ledger::{Acknowledged, Ledger};
 use super::files::Files;
+use super::in_flight::{byte, set};
 use super::{check_data, wait_until_all_vote};
 use crate::env::random::Random;
 use crate::env::sim::run::simulate_seeds;
@@ -27,7 +28,7 @@ use crate::sim::cluster::{Cluster, Host, Shape};
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::start;
 use crate::tools::admin::payload;
-use crate::types::{Ino, OpSeq};
+use crate::types::{Ino, LockMode, OpSeq};
 use crate::wire::admin::{Request, Response};
 
 /// How old a change must be to survive. The manual says "about ten seconds".
@@ -85,6 +86,8 @@ async fn story(cluster: &Cluster, old: &[Arc<Host>], spares: &[Arc<Host>]) {
     let database = Files::on(cluster, 2);
     database.fill("database", 4096).await;
     let open = database.open("database").await.unwrap();
+    let lock = byte(0, Some(LockMode::Exclusive));
+    set(&database, open, lock).await.unwrap();
 
     let stale = (draw(4) == 0).then(|| cluster.host("server-1"));
     let loss = if stale.is_some() { UNNOTICED_LOSS } else { USUAL_LOSS };
@@ -163,6 +166,9 @@ async fn story(cluster: &Cluster, old: &[Arc<Host>], spares: &[Arc<Host>]) {
     let files = Files::on(cluster, 1);
     assert!(ledger.verify(&files, is_safe).await > 0, "the programs have written nothing");
     files.assert_filled("database", 4096).await;
+    let next = files.open("database").await.unwrap();
+    eventually(Checker::Locks, async || Ok(set(&files, next, lock).await?)).await;
+    files.close(next).await.unwrap();
     eventually(Checker::Liveness, async || check_data(cluster).await).await;
 
     for server in cluster.of_role("server").filter(|host| host.is_running()) {
