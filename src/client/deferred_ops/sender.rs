@@ -15,6 +15,7 @@ use crate::client::recovery::Recovery;
 use crate::client::session::{Coupling, Session};
 use crate::env::sometimes;
 use crate::env::task;
+use crate::types::level::REDO_ATTRS_LEVEL;
 use crate::types::{Ino, SessionId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
@@ -53,7 +54,8 @@ pub(crate) async fn run(recovery: Arc<Recovery>) {
 
 /// Sends the operations of an earlier process, under that process's delegations.
 async fn send_inherited(recovery: &Recovery) -> Result<(), Refused> {
-    if recovery.session.journal.get::<OpsInDoubt>(()).is_some() {
+    // The journal does not say which operations depend on a lost change.
+    if recovery.session.journal.get::<OpsInDoubt>(()).is_some() || recovery.has_lost() {
         return Err(Refused { batch: Vec::new(), are_in_doubt: true });
     }
     while recovery.session.deferred.lock().unsaved() > 0 {
@@ -92,15 +94,19 @@ async fn send_batch(Recovery { session, files, .. }: &Recovery) -> Result<(), Re
 }
 
 async fn replay(recovery: &Recovery, Refused { mut batch, are_in_doubt }: Refused) {
-    let Session { deferred: queue, journal, .. } = &*recovery.session;
+    let session @ Session { deferred: queue, journal, .. } = &*recovery.session;
     let last = {
         let mut ops = queue.lock();
         batch.extend(ops.stop().into_iter().skip(batch.len()));
         ops.last()
     };
-    if !batch.is_empty() {
+    if let Some(first) = batch.first() {
         log::warn!("{} metadata operations were refused, and are replayed one by one", batch.len());
-        journal.put((), &OpsInDoubt);
+        // The next process would send the operations of a live session as a batch again.
+        let can_resume = first.session != session.id() && session.has_level(REDO_ATTRS_LEVEL);
+        if are_in_doubt || !can_resume {
+            journal.put((), &OpsInDoubt);
+        }
     }
     let replayed_in = recovery.replay(&batch, are_in_doubt).await;
     journal.settle_ops(last);

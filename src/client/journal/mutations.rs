@@ -222,10 +222,13 @@ impl Rows {
             (Op::SetHeld(sets), _) => {
                 sets.iter().for_each(|set| self.change_file(set.ino, |file| file.attrs = None));
             }
-            (Op::Steps(ops), _) => {
-                let first = self.all::<Unsaved>().next().map_or(1, |(seq, _)| seq);
-                self.remove_groups(Table::DeferredOps, 0..=first + ops.len() as u64 - 1);
+            (Op::Steps(ops), _) => self.drop_first_ops(ops.len()),
+            // A replay applies no deferred operation after it has lost one.
+            (Op::Redo(_), _) => self.drop_first_ops(1),
+            (Op::RedoAttrs(lost), Reply::Inode(attr)) if lost.are_in(attr) => {
+                self.drop_first_ops(1);
             }
+            (Op::RedoAttrs(_), _) => self.put((), &OpsInDoubt),
             (Op::Lock(SetLock { request, .. }), _) if request.owner != BORROWER => {
                 self.change(request.ino, |LockRow(own, handle)| {
                     own.done(request, *handle, sent.taken.session);
@@ -270,10 +273,8 @@ impl Rows {
                 | Op::LeaseStripes { .. }
                 | Op::CloseStripes { .. }
                 | Op::CloneAsOf { .. }
-                | Op::Redo(_)
                 | Op::Hold { .. }
                 | Op::Cancel
-                | Op::RedoAttrs(_)
                 | Op::CloneVersion { .. }
                 | Op::HoldLocks { .. }
                 | Op::ReturnLocks { .. }
@@ -284,6 +285,11 @@ impl Rows {
                 _,
             ) => {}
         }
+    }
+
+    fn drop_first_ops(&mut self, count: usize) {
+        let first = self.all::<Unsaved>().next().map_or(1, |(seq, _)| seq);
+        self.remove_groups(Table::DeferredOps, 0..=first + count as u64 - 1);
     }
 
     /// A clone needs no case here, because its files are clean.
@@ -358,7 +364,7 @@ impl Rows {
 
     fn in_doubt(&mut self, sent: &InFlight) {
         match (&sent.op, sent.request) {
-            (Op::Steps(_), _) => self.put((), &OpsInDoubt),
+            (Op::Steps(_) | Op::Redo(_) | Op::RedoAttrs(_), _) => self.put((), &OpsInDoubt),
             (Op::Release { ino }, _) => self.released(*ino),
             (Op::Commit(commit), _) => {
                 commit.pieces.iter().for_each(|piece| self.released(piece.piece.ino));
@@ -390,10 +396,8 @@ impl Rows {
                 | Op::CloseStripes { .. }
                 | Op::CloneAsOf { .. }
                 | Op::SetHeld(_)
-                | Op::Redo(_)
                 | Op::Hold { .. }
                 | Op::Cancel
-                | Op::RedoAttrs(_)
                 | Op::CloneVersion { .. }
                 | Op::HoldLocks { .. }
                 | Op::ReturnLocks { .. }
