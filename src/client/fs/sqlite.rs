@@ -37,7 +37,7 @@ impl Fs {
     }
 
     /// Fails if an open handle has lost an exclusive lock on the database. `None` stands for a file
-    /// that is not a rollback journal.
+    /// that is not a journal.
     pub(super) async fn may_change_journal(&self, of: Option<Database>) -> Result<(), Errno> {
         let wal = &self.locks.wal;
         let Some(Database { dir, name }) = of.filter(|_| wal.has_lost_writer(|_| true)) else {

@@ -19,7 +19,8 @@
 //! A rollback journal, `NAME-journal`, carries no lock either, so its handles fail as in rule 4.
 //! SQLite opens it only at a transaction's first change, and removes it by name. By then it may be
 //! another mount's journal. So this mount cannot change it while a handle that has lost an
-//! exclusive lock on `NAME` is open.
+//! exclusive lock on `NAME` is open. The same holds for `NAME-wal`, because with `vfs=unix-excl` a
+//! process's later connections rely on the lock of its first.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -64,7 +65,7 @@ impl WalFile {
     }
 }
 
-/// The directory and name of the database to which a rollback journal belongs.
+/// The directory and name of the database to which a journal of either kind belongs.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct Database {
     pub(crate) dir: Ino,
@@ -72,9 +73,10 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// Returns `None` unless this is the name of a rollback journal.
+    /// Returns `None` unless this is the name of a rollback journal or a write-ahead log.
     pub(crate) fn of_journal((dir, name): Name<'_>) -> Option<Self> {
-        name.strip_suffix(b"-journal").map(|name| Self { dir, name: name.to_vec() })
+        let database = name.strip_suffix(b"-journal").or(name.strip_suffix(b"-wal"));
+        database.map(|name| Self { dir, name: name.to_vec() })
     }
 }
 
@@ -155,7 +157,7 @@ impl WalGuard {
         }
     }
 
-    /// Returns `None` unless the file is a rollback journal.
+    /// Returns `None` unless the file is a journal.
     pub(crate) fn database_of(&self, journal: Ino) -> Option<Database> {
         self.journals.lock().get(&journal).cloned()
     }
@@ -232,7 +234,8 @@ impl WalGuard {
 
     /// Remembers the writers of a file whose locks are about to be dropped with their session.
     pub(super) fn note_lost_writers(&self, ino: Ino, own: &OwnLocks) {
-        own.writers().for_each(|handle| self.add_hazard(handle, Hazard::LostWriter(ino)));
+        let writers = own.writers().filter(|handle| self.files.is_open(*handle));
+        writers.for_each(|handle| self.add_hazard(handle, Hazard::LostWriter(ino)));
     }
 
     /// Returns true if [`Self::fail_logs`] would fail this handle.

@@ -167,8 +167,9 @@ async fn a_journal_is_refused_until_the_lost_writer_closes(old: &Client<'_>) {
         fs.rename(dir, JOURNAL, dir, b"moved", RenameMode::Replace).await,
         fs.rename(dir, b"other-journal", dir, JOURNAL, RenameMode::Replace).await,
         fs.unlink(dir, JOURNAL).await,
+        fs.create(ROOT, dir, b"db-wal", 0o644, READ_WRITE).await.map(drop),
     ];
-    assert_eq!(changes, [Err(Errno::Io); 9]);
+    assert_eq!(changes, [Err(Errno::Io); 10]);
     assert_eq!(fs.handles_of(ino), [journal], "a refused open leaves no handle");
     fs.open(ino, OpenMode { write: false, ..READ_WRITE }).await.expect("reading does no harm");
     fs.release(writer).await;
