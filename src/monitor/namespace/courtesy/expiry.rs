@@ -32,7 +32,9 @@ pub(crate) fn expired(
     for (ino, record) in found {
         for (session, entry) in record.table.0 {
             let is_needed = match entry.stage() {
-                Stage::Broken => locks::holders(read, ino)?.contains(&session),
+                Stage::Broken => {
+                    locks::holders(read, ino)?.contains(&session) && !is_old(session, entry.time)
+                }
                 _ if !exists(read, &keys::session(session))? => {
                     exists(read, &keys::evicted(session))?
                 }

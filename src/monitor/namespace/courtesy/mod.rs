@@ -24,7 +24,7 @@ use super::txn::{Txn, exists, get};
 use super::{keys, level, locks};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::level::COURTESY_LEVEL;
-use crate::types::{Ino, LockRequest, LockTable, SessionId};
+use crate::types::{Ino, LockMode, LockRequest, LockTable, SessionId};
 
 /// Records a program's lock or unlock. `before` has the file's locks without that change.
 pub(super) fn lock_set(
@@ -103,10 +103,13 @@ pub(super) fn last_name_removed(
     author: SessionId,
     ino: Ino,
 ) -> Result<(), StoreError> {
-    let holders = locks::holders(txn, ino)?;
+    // Readers lock data files too, and replacing such a file breaks no lock.
+    let held = locks::stored(txn, ino)?;
+    let exclusive = held.requests(ino).filter(|(_, lock)| lock.mode == Some(LockMode::Exclusive));
+    let holders = exclusive.map(|(session, _)| session).chain(locks::delegate_of(txn, ino)?);
     update(txn, ino, |table| {
         table.0.retain(|session, _| *session == author);
-        for holder in holders.into_iter().filter(|holder| *holder != author) {
+        for holder in holders.filter(|holder| *holder != author) {
             entry(table, at, holder).enter(Stage::Broken);
         }
     })

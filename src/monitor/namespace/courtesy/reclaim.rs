@@ -41,9 +41,6 @@ pub(in crate::monitor::namespace) fn reclaim(
             entry(&mut table, at, session).inherit(&earlier);
         }
     }
-    if locks::delegate_of(txn, ino)? == Some(session) {
-        entry(&mut table, at, session).join_delegation();
-    }
     let mut taken = Vec::new();
     for (index, lock) in (0..).zip(wanted) {
         if entry(&mut table, at, session).covers(lock) && held.set(session, lock).is_ok() {

@@ -34,8 +34,9 @@ pub(super) enum Stage {
     /// The session has reclaimed locks, and has released none since. The entry does not expire,
     /// because it is the only record of these locks once the file is freed.
     Reclaimed,
-    /// Another session removed the file's last name while this one held a lock. The entry stays
-    /// empty, so that the lock does not become intact by ending later.
+    /// Another session removed the file's last name while this one held an exclusive lock. The
+    /// holder may be cut off already, so the entry stays empty when that lock ends. The entry
+    /// expires with age, because the removal then has nothing to do with an outage.
     Broken,
 }
 

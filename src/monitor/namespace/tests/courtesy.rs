@@ -196,9 +196,7 @@ fn a_delegation_counts_as_all_locks() {
         if mount == 0 {
             world.op(mount, Op::ReturnLocks { ino, locks: Vec::new() }).unwrap();
         }
-        if mount < 2 {
-            world.cut_off(mount);
-        }
+        world.cut_off(mount);
         assert!(world.reclaim(mount, ino, &locks).is_empty());
         world.cut_off(mount);
     }
@@ -215,10 +213,27 @@ fn removing_a_lock_file_takes_the_locks_of_other_mounts() {
         }
         let session = if is_evicted { world.cut_off(0) } else { world.session(0) };
         world.propose(1, unlink(Ino::ROOT, "f"), is_open.then_some(session).as_slice());
-        world.expire_courtesy();
+        if is_open && !is_evicted {
+            assert_eq!(courtesy::expired(&world.store, ino, |_, _| false).unwrap().entries, []);
+        }
         world.cut_off(0);
         assert!(!world.keeps(0, byte(ino, 1)), "case {case}");
         assert_eq!(world.expire_courtesy(), 0);
+    }
+}
+
+#[test]
+fn a_removal_before_the_outage_takes_no_shared_lock_and_an_old_one_takes_none() {
+    for mode in [Shared, Exclusive] {
+        let (mut world, ino) = World::with_mounts(COURTESY_LEVEL);
+        let (lock, holder) = (LockRequest { mode: Some(mode), ..byte(ino, 1) }, world.session(0));
+        world.lock(0, lock).unwrap();
+        world.propose(1, unlink(Ino::ROOT, "f"), &[holder]);
+        if mode == Exclusive {
+            world.expire_courtesy();
+        }
+        world.cut_off(0);
+        assert!(world.keeps(0, lock), "{mode:?}");
     }
 }
 
