@@ -106,7 +106,9 @@ impl EndedLocks {
             (strongest, latest) = (Some(mode), latest.max(until));
         }
         if ranges.count() > LOCKS_MAX / 4 {
-            ranges.set(LockRange::WHOLE, strongest);
+            let parts = Vec::from_iter(ranges.within(LockRange::WHOLE).map(|(range, _)| range));
+            let (start, end) = (parts[0].start, parts[parts.len() - 1].end);
+            ranges.set(LockRange { start, end }, strongest);
         }
         ranges.within(LockRange::WHOLE).map(|(range, mode)| ((kind, range, mode), latest)).collect()
     }
@@ -162,6 +164,6 @@ mod tests {
         };
         let neighbours = [bytes(10, 10, Exclusive), bytes(11, 299, Shared)];
         assert_eq!(pruned(1), neighbours.map(|lock| (lock, at(299))));
-        assert_eq!(pruned(2), [(bytes(0, LockRange::LAST, Exclusive), at(299))]);
+        assert_eq!(pruned(2), [(bytes(10, 598, Exclusive), at(299))]);
     }
 }
