@@ -49,12 +49,12 @@ impl Fs {
         let end = offset.checked_add(length).filter(|end| *end <= FILE_BYTES_MAX);
         let range = offset..end.ok_or(Errno::FileTooBig)?;
         let attempt = |session| self.allocate(first, session, handle, range.clone(), what);
+        let (_, ino) = self.file_of(handle)?;
+        let _writing = self.locks.begin_write(ino);
         match what {
             Allocate::Reserve { .. } => self.session.change(Effect::Adds(&[]), attempt).await,
             Allocate::Punch | Allocate::Zero { .. } => {
-                self.session
-                    .change(Effect::Destroys(&[(self.file_of(handle)?.1, b"")]), attempt)
-                    .await
+                self.session.change(Effect::Destroys(&[(ino, b"")]), attempt).await
             }
         }
     }
@@ -171,6 +171,7 @@ impl Fs {
                 false => self.copy_between(step, session, &from, &to, range).await,
             }
         };
+        let _writing = self.files.ino_of(to).and_then(|ino| self.locks.begin_write(ino));
         self.session.change(Effect::Adds(&[]), attempt).await
     }
 
@@ -315,6 +316,7 @@ impl Fs {
                 .await;
             Ok((attr?, session))
         };
+        let _writing = self.locks.begin_write(ino);
         let (attr, session) = self.session.change(Effect::Destroys(&[(ino, b"")]), attempt).await?;
         Ok(self.attr_after_change(attr, session).await)
     }

@@ -56,7 +56,9 @@ impl Fs {
             prepare(first).await?;
             self.write_granted(session, file, place, data).await
         };
+        let writing = self.locks.begin_write(file.ino);
         let written = self.session.change(Effect::Adds(&[]), attempt).await;
+        drop(writing);
         // A single failure reports a loss, whichever check found it.
         let at = written.map_err(|errno| open.take_missed_loss(journal).err().unwrap_or(errno))?;
         if sync || open.mode.sync {

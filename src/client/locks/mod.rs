@@ -86,6 +86,8 @@ struct FileLocks {
     order: Arc<tokio::sync::Mutex<()>>,
     /// The number of running releases that were caused by closing the file.
     closing: watch::Sender<usize>,
+    /// Each change of the content that has begun since the last close holds a receiver.
+    writing: Mutex<watch::Sender<()>>,
     /// Take this after `order`.
     delegation: Arc<tokio::sync::Mutex<Option<DelegatedLocks>>>,
 }
@@ -155,6 +157,12 @@ impl Locks {
     pub(crate) fn unrecorded(self: &Arc<Self>, handle: Handle) -> Granted {
         let (locks, file, session) = (Arc::clone(self), Arc::default(), self.session.id());
         Granted { locks, file, turn: None, handle, session, undo: Vec::new() }
+    }
+
+    /// Returns a guard that keeps later closes from releasing the file's locks. Hold it during all
+    /// of a change to the content, because `File::order` is free while that waits for a recovery.
+    pub(crate) fn begin_write(&self, ino: Ino) -> Option<watch::Receiver<()>> {
+        self.table.lock().get(&ino).map(|file| file.writing.lock().subscribe())
     }
 
     /// Releases a process's fcntl(2) locks, because it has closed a descriptor of the file.
@@ -421,6 +429,11 @@ impl Locks {
     ) {
         while !steps.is_empty() {
             let session = self.when_decided().await;
+            // The next recovery must not read the locks before this round has ended.
+            let _changing = self.changing.subscribe();
+            if self.session.id() != session {
+                continue;
+            }
             // An undo must not take a lost lock again.
             steps.retain(|step| file.own.lock().has_any(step.kind, step.owner));
             let Some(ino) = steps.first().map(|step| step.ino) else { return };
@@ -430,6 +443,11 @@ impl Locks {
             if self.session.explain(errno, session, None) != ChangeError::SessionEnded {
                 return log::debug!("inode {ino}: a lock was not given up: {errno}");
             }
+            // No program needs these locks, so it must cost nothing if another machine takes them.
+            for unlock in steps.extract_if(.., |step| step.mode.is_none()) {
+                file.own.lock().done(&unlock, handle, session);
+            }
+            self.record(file, ino, handle);
         }
     }
 
@@ -453,6 +471,8 @@ impl Locks {
         let work = task::spawn(async move {
             let turn = turn.await;
             if let Some(written) = written.filter(|_| !file.own.lock().is_empty()) {
+                let earlier = std::mem::take(&mut *file.writing.lock());
+                earlier.closed().await;
                 drop(written.order.lock().await);
             }
             let unlock = |(kind, owner)| {

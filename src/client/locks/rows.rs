@@ -19,6 +19,7 @@ use crate::types::{Ino, LockOwner, LockRequest, SessionId};
 pub(super) struct ClosedOwner(pub(super) Ino, pub(super) LockOwner);
 
 /// The steps that undo an attempt of a waiting program, until that program is told of its success.
+/// The session is unused, but is part of the released format.
 #[derive(Debug, Encode, Decode)]
 pub(super) struct Undo(pub(super) SessionId, pub(super) Handle, pub(super) Vec<LockRequest>);
 

@@ -45,6 +45,8 @@ stories! { a_recovery_restores_no_lock_of_a_dead_program:
     a_release_is_repeated_in_the_next_session,
     a_release_waits_for_the_verdict,
     an_undo_takes_no_lost_lock_again,
+    taking_a_dead_programs_lock_costs_nothing,
+    a_release_waits_for_the_dead_programs_write,
 }
 
 stories! { okapifs_sync_reports_each_loss_once:
@@ -369,6 +371,29 @@ async fn a_release_is_repeated_in_the_next_session(client: &Client<'_>) {
         client.evict_and(death).await;
         client.assert_released(ino).await;
     }
+}
+
+async fn taking_a_dead_programs_lock_costs_nothing(client: &Client<'_>) {
+    let (_, unrelated) = client.locked(posix(1, Shared)).await;
+    for exit in EXITS {
+        let (ino, death) = client.doomed(exit).await;
+        client.outage(death.then(|()| client.take_elsewhere(ino, posix(9, Exclusive)))).await;
+        assert_eq!(client.fs.check_handle(unrelated), Ok(()), "{exit:?}");
+    }
+}
+
+async fn a_release_waits_for_the_dead_programs_write(client: &Client<'_>) {
+    let (ino, handle) = client.locked(posix(1, Exclusive)).await;
+    let reclaim = client.outage_until(&[Stage::Request], async {}).await;
+    let mut write = Box::pin(client.write(handle, 0, b"new"));
+    waits(&mut write).await;
+    client.fs.drop_locks(ino, LockOwner(1)).await;
+    drop(reclaim);
+    client.recover().await;
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(client.holders(ino), [(1, Exclusive)]);
+    soon(write).await;
+    client.assert_released(ino).await;
 }
 
 /// Undoing the exclusive lock would restore the shared one.
