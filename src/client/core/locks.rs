@@ -128,6 +128,13 @@ impl OwnLocks {
         self.holders.values().filter(writes).flat_map(|held| &held.handles).copied()
     }
 
+    /// Returns each owner of fcntl(2) locks, once with each of its handles.
+    pub(crate) fn posix_owners(&self) -> impl Iterator<Item = (LockOwner, Handle)> {
+        let posix = self.holders.iter().filter(|((kind, _), _)| *kind == LockKind::Posix);
+        posix
+            .flat_map(|(&(_, owner), held)| held.handles.iter().map(move |handle| (owner, *handle)))
+    }
+
     pub(crate) fn by_owner(&self) -> impl Iterator<Item = ((LockKind, LockOwner), &HeldRanges)> {
         self.holders.iter().map(|(key, held)| (*key, &held.ranges))
     }

@@ -84,6 +84,7 @@ impl Audit {
             LockWaits => locks.audit_waits(self),
             WalFiles => locks.wal.audit_marks(self),
             WalHandles => locks.wal.audit_hazards(self),
+            LostOwners => locks.wal.audit_lost_owners(self),
             RollbackJournals => locks.wal.audit_journals(self),
             // Only a recovery borrows locks.
             BorrowedLocks | ReclaimedLocks => self.allow_only(|_| false),

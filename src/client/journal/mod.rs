@@ -99,6 +99,7 @@ pub(crate) enum Table {
     ReclaimedLocks,
     RollbackJournals,
     LossReports,
+    LostOwners,
 }
 
 /// The numbers beside the rows. The next release reads `Duty` and `Successor` during an upgrade.

@@ -167,6 +167,7 @@ impl Locks {
 
     /// Releases a process's fcntl(2) locks, because it has closed a descriptor of the file.
     pub(crate) async fn process_closes(self: &Arc<Self>, ino: Ino, owner: LockOwner) {
+        self.wal.process_closes(ino, owner);
         let Handle(row) = self.files.next_handle();
         let Some(file) = self.find(ino) else {
             return self.session.journal.remove::<ClosedOwner>(row);
@@ -297,6 +298,9 @@ impl Locks {
             self.session.wait_for_lease().await;
         }
         self.files.handle(handle)?;
+        if self.wal.builds_on_lost_lock(&request) {
+            return Err(Errno::Io);
+        }
         if self.session.id() != session {
             return Err(ChangeError::SessionEnded.errno());
         }

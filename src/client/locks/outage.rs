@@ -64,7 +64,7 @@ impl Locks {
             let mut own = file.own.lock();
             let Some(session) = own.latest_session() else { continue };
             self.note_ended(ino, session, &own.all());
-            self.wal.note_lost_writers(ino, &own);
+            self.wal.note_lost(ino, &own);
             for handle in std::mem::take(&mut *own).handles() {
                 log::error!(
                     "inode {ino}: a program's lock was lost with the session; the program gets \

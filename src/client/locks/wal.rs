@@ -21,6 +21,10 @@
 //! another mount's journal. So this mount cannot change it while a handle that has lost an
 //! exclusive lock on `NAME` is open. The same holds for `NAME-wal`, because with `vfs=unix-excl` a
 //! process's later connections rely on the lock of its first.
+//!
+//! In all modes, a process's connections share one read lock, which only the first has requested.
+//! So a process that has lost an fcntl(2) lock gets no other lock on that file until it closes a
+//! descriptor of it. Otherwise a second connection could commit pages that it read before the loss.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,7 +39,9 @@ use crate::client::fs::args::Handle;
 use crate::client::journal::{JournaledMap, tables};
 use crate::client::mutex::{Mutex, rank};
 use crate::client::session::Session;
-use crate::types::{Conflict, Ino, LockKind, LockMode, LockRange, LockRequest, SessionId};
+use crate::types::{
+    Conflict, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
+};
 
 const USERS_BYTE: LockRange = LockRange { start: 128, end: 128 };
 /// The least time between two log lines about one file. SQLite tries a hundred times.
@@ -87,10 +93,15 @@ enum Hazard {
     LostWriter(Ino),
 }
 
+/// The owners that have lost an fcntl(2) lock on a file, with the handles of those locks.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
+struct LostOwners(Vec<(LockOwner, Handle)>);
+
 tables! {
     WalFiles: Ino => WalFile,
     WalHandles: u64 => Hazard,
     RollbackJournals: Ino => Database,
+    LostOwners: Ino => LostOwners,
 }
 
 /// How a request for a lock proceeds.
@@ -109,6 +120,7 @@ pub(crate) struct WalGuard {
     journals: Mutex<JournaledMap<Database>>,
     /// An earlier process may have left entries of closed handles, which do not count.
     hazards: Mutex<JournaledMap<Hazard>, { rank::WAL_HAZARDS }>,
+    lost_owners: Mutex<JournaledMap<LostOwners>, { rank::WAL_HAZARDS }>,
     logged: Mutex<HashMap<Ino, Duration>>,
 }
 
@@ -118,6 +130,7 @@ impl WalGuard {
             marks: Mutex::new(JournaledMap::new(&session.journal)),
             journals: Mutex::new(JournaledMap::new(&session.journal)),
             hazards: Mutex::new(JournaledMap::new(&session.journal)),
+            lost_owners: Mutex::new(JournaledMap::new(&session.journal)),
             logged: Mutex::default(),
             session,
             files,
@@ -128,6 +141,7 @@ impl WalGuard {
         self.marks.lock().inherit();
         self.journals.lock().inherit();
         self.hazards.lock().inherit();
+        self.lost_owners.lock().inherit();
     }
 
     /// Call this after counting the kernel's lookup, and before replying to it.
@@ -170,8 +184,41 @@ impl WalGuard {
         })
     }
 
-    pub(crate) fn closed(&self, Handle(handle): Handle) {
-        self.hazards.lock().remove(handle);
+    pub(crate) fn closed(&self, handle: Handle) {
+        self.hazards.lock().remove(handle.0);
+        if let Some(ino) = self.files.ino_of(handle) {
+            self.change_lost_owners(ino, |lost| lost.retain(|(_, through)| *through != handle));
+        }
+    }
+
+    pub(super) fn process_closes(&self, ino: Ino, process: LockOwner) {
+        self.change_lost_owners(ino, |lost| lost.retain(|(owner, _)| *owner != process));
+    }
+
+    /// Returns true if the request's owner wants a lock, and believes that it still has a lost one.
+    pub(super) fn builds_on_lost_lock(&self, request: &LockRequest) -> bool {
+        let is_own = |(owner, handle): &(LockOwner, Handle)| {
+            *owner == request.owner && self.files.is_open(*handle)
+        };
+        request.kind == LockKind::Posix
+            && request.mode.is_some()
+            && self
+                .lost_owners
+                .lock()
+                .get(&request.ino)
+                .is_some_and(|lost| lost.0.iter().any(is_own))
+    }
+
+    fn change_lost_owners(&self, ino: Ino, change: impl FnOnce(&mut Vec<(LockOwner, Handle)>)) {
+        let mut all = self.lost_owners.lock();
+        let mut lost = all.get(&ino).cloned().unwrap_or_default();
+        change(&mut lost.0);
+        lost.0.retain(|(_, handle)| self.files.is_open(*handle));
+        if lost.0.is_empty() {
+            all.remove(ino);
+        } else {
+            all.insert(ino, lost);
+        }
     }
 
     /// Returns true if the request locks exactly the [`USERS_BYTE`] of an index.
@@ -232,8 +279,9 @@ impl WalGuard {
         request.mode?.excludes(found.mode).then_some(found)
     }
 
-    /// Remembers the writers of a file whose locks are about to be dropped with their session.
-    pub(super) fn note_lost_writers(&self, ino: Ino, own: &OwnLocks) {
+    /// Remembers the holders of a file's locks, which are about to be dropped with their session.
+    pub(super) fn note_lost(&self, ino: Ino, own: &OwnLocks) {
+        self.change_lost_owners(ino, |lost| lost.extend(own.posix_owners()));
         let writers = own.writers().filter(|handle| self.files.is_open(*handle));
         writers.for_each(|handle| self.add_hazard(handle, Hazard::LostWriter(ino)));
     }
@@ -298,6 +346,10 @@ mod audit {
 
         pub(crate) fn audit_journals(&self, audit: &mut Audit) {
             audit.compare_map(&self.journals.lock());
+        }
+
+        pub(crate) fn audit_lost_owners(&self, audit: &mut Audit) {
+            audit.compare_map(&self.lost_owners.lock());
         }
 
         pub(crate) fn audit_hazards(&self, audit: &mut Audit) {

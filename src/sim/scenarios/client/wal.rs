@@ -24,6 +24,7 @@ stories! { a_wal_database_stays_on_one_mount:
 stories! { a_loser_cannot_change_the_winners_journal:
     a_journal_is_refused_until_the_lost_writer_closes,
     a_lost_reader_does_not_block_the_journal,
+    a_lost_readers_second_connection_cannot_become_a_writer,
     a_journal_that_was_created_before_the_outage_is_not_opened_after_it,
 }
 
@@ -182,6 +183,21 @@ async fn a_lost_reader_does_not_block_the_journal(client: &Client<'_>) {
     client.lose_lock_on(database).await;
     client.create_in(dir, "db-journal").await;
     client.fs.unlink(dir, JOURNAL).await.unwrap();
+}
+
+async fn a_lost_readers_second_connection_cannot_become_a_writer(old: &Client<'_>) {
+    let (_, database, _) = old.locked_database(Shared).await;
+    let earlier = old.open(database).await;
+    old.lose_lock_on(database).await;
+    let client = old.successor().await;
+    old.hand_over(&client, async {}).await;
+    let later = client.open(database).await;
+    for connection in [earlier, later] {
+        assert_eq!(client.try_lock(connection, byte(1, 1, Exclusive)).await, Err(Errno::Io));
+    }
+    client.try_lock(later, byte(2, 2, Exclusive)).await.expect("another process has lost nothing");
+    client.fs.drop_locks(database, LockOwner(1)).await;
+    client.try_lock(later, byte(1, 1, Exclusive)).await.unwrap();
 }
 
 /// The reply arrives after the verdict, which therefore finds no handle to fail.
