@@ -12,9 +12,9 @@ use crate::types::limits::REVOKED_ATTRIBUTE;
 
 /// Flush a mount's buffered writes and wait until they are durable.
 ///
-/// sync(1) does not reach FUSE filesystems. This command fails if earlier changes were lost, unless
-/// the file's own fsync or close has reported that. It reports each loss once, to whichever user
-/// runs it first.
+/// sync(1) does not reach FUSE filesystems. This command fails if another machine has taken a lock
+/// during an outage. It also fails if earlier changes were lost, unless the file's own fsync or
+/// close has reported that. It reports each loss once, to whichever user runs it first.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// A mountpoint, or any directory below one [default: the current directory if it is on a
@@ -50,6 +50,9 @@ fn sync(path: &Path) -> anyhow::Result<()> {
     }
     let written = File::open(path).and_then(|dir| sync_and_report(&dir));
     written.with_context(|| {
-        format!("not everything written to {} is durable (see the mount's log)", path.display())
+        format!(
+            "not everything written to {} is durable, or a lock was lost (see the mount's log)",
+            path.display()
+        )
     })
 }

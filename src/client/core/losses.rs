@@ -65,7 +65,7 @@ pub(crate) struct Reports {
     lost: BTreeSet<Ino>,
     /// Files whose present content lacks a write.
     refused: BTreeSet<Ino>,
-    /// Whether there is a loss that no file's fsync can report, such as that of a name.
+    /// Whether there is a loss that no file's fsync can report, such as that of a name or a lock.
     has_other_loss: bool,
     /// Whether a directory's sync has failed since the latest loss in a replay.
     has_failed_directory_sync: bool,
@@ -143,6 +143,7 @@ impl LossTracker {
     /// Another machine has taken a lock that this mount held.
     pub(crate) fn note_lock(&mut self) {
         self.refusals.count += 1;
+        self.reports.has_other_loss = true;
     }
 
     /// Data or attributes of a file are lost.

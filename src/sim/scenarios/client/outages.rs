@@ -51,6 +51,7 @@ stories! { a_recovery_restores_no_lock_of_a_dead_program:
 
 stories! { okapifs_sync_reports_each_loss_once:
     directory_syncs_hide_no_loss,
+    a_taken_lock_is_a_loss,
 }
 
 /// The ways in which the lock of a dying program ends.
@@ -415,6 +416,14 @@ async fn a_release_waits_for_the_verdict(client: &Client<'_>) {
             drop(message);
             client.assert_released(ino).await;
         }
+    }
+}
+
+async fn a_taken_lock_is_a_loss(client: &Client<'_>) {
+    let (ino, _) = client.locked(flock(1, Exclusive)).await;
+    client.outage(client.take_elsewhere(ino, flock(9, Shared))).await;
+    for expected in [Err(Errno::Io), Ok(())] {
+        assert_eq!(client.fs.sync_and_report(|| true).await, expected);
     }
 }
 
