@@ -112,6 +112,7 @@ impl Accesses {
         // Update a locally set atime too, because it may reach the monitors after this one.
         if let Some(dirty) = state.grant.holding_mut().and_then(|holding| holding.attrs.as_mut()) {
             dirty.changes.atime = Some(now);
+            self.session.journal.set_dirty_atime(file.ino, now);
         }
         state.accessed = Some(now);
         state.accessed

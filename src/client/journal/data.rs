@@ -90,6 +90,17 @@ impl Journal {
         });
     }
 
+    /// Records that a read has changed the access time among a file's dirty attributes.
+    pub(crate) fn set_dirty_atime(&self, ino: Ino, atime: Timestamp) {
+        self.update(|rows| {
+            rows.change_file(ino, |file| {
+                if let Some(attrs) = &mut file.attrs {
+                    attrs.set.changes.atime = Some(atime);
+                }
+            });
+        });
+    }
+
     /// Records the new grant of replayed data, and the attributes that have survived. A loss must
     /// have been recorded before.
     pub(crate) fn replayed(&self, ino: Ino, state: &FileState) {

@@ -414,7 +414,7 @@ impl Rows {
         self.change_file(ino, |file| file.is_held = false);
     }
 
-    fn change_file(&mut self, ino: Ino, change: impl FnOnce(&mut DirtyFile)) {
+    pub(super) fn change_file(&mut self, ino: Ino, change: impl FnOnce(&mut DirtyFile)) {
         self.change(ino, change);
     }
 }
