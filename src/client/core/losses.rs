@@ -65,7 +65,7 @@ pub(crate) struct Reports {
     lost: BTreeSet<Ino>,
     /// Files whose present content lacks a write.
     refused: BTreeSet<Ino>,
-    /// Whether there is a loss that no file's fsync can report, such as that of a name or a lock.
+    /// True if the mount has lost a name, a lock or anything else that a file's fsync cannot report.
     has_other_loss: bool,
     /// Whether a directory's sync has failed since the latest loss in a replay.
     has_failed_directory_sync: bool,
