@@ -219,7 +219,10 @@ async fn status(admin: &Admin) -> anyhow::Result<Value> {
         Err(error) => log::debug!("the mirrors cannot be listed: {error:#}"),
     }
     told["unequal"] = json!(Unequal::all(admin, status).await?);
+    let names = status.servers.iter().map(|server| server.name.as_str());
+    let may_stop = Vec::from_iter(names.filter(|name| duties::may_stop(&fleet.reason_keys, name)));
     told["says"] = json!({
+        "may_stop": may_stop,
         "spare": fleet.spare(admin, outlook.as_ref()).await,
         "history": outlook.as_ref().and_then(summary::history),
         "work": summary::work(status, outlook.as_ref()),

@@ -488,7 +488,8 @@ pub struct Overview {
 /// The kinds of the warnings about a server that is up, but whose shards do not count.
 pub(crate) const DISK_ERRORS: &str = "disk-errors";
 pub(crate) const SERVER_UNREACHABLE: &str = "server-unreachable";
-/// The kind of the warning about a server that an administrator may stop.
+/// The kind of the warning about a server that an administrator may stop. A draining server has
+/// this key throughout its maintenance, even if another reason replaces the warning.
 pub(crate) const SERVER_MAINTENANCE: &str = "server-maintenance";
 /// The kinds of the reasons that say that new data does not fit.
 pub(crate) const SERVERS_FULL: &str = "servers-full";

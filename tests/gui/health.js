@@ -34,6 +34,13 @@ await browse(ANNA, async (page) => {
   await sees(server, 'in maintenance');
   await press(server, 'End maintenance');
   await sees(server, 'up, serves');
+  await press(server, 'Drain');
+  await sees(server, 'Stop draining');
+  await press(server, 'Maintenance');
+  await press(server, 'End maintenance');
+  await sees(server, /^Maintenance$/);
+  await press(server, 'Stop draining');
+  await sees(server, 'up, serves');
 
   await follow(page, 'Overview');
   process.kill(pidOf('server-3'), 'SIGKILL');

@@ -40,8 +40,8 @@ export function watchHealth(ended, signedOut) {
     refresh: poll(ended, ask, fail, HIDDEN_MS),
     /** A value that changes whenever the result of a query about losses may change. */
     situation() {
-      const [{ servers = [], monitors = [], stripes }, { headline }] = latest;
-      return String([headline, stripes?.at_risk > 0, [...servers, ...monitors].map(({ state, duty }) => [state, duty])]);
+      const [{ servers = [], monitors = [], stripes, says }, { headline }] = latest;
+      return String([headline, stripes?.at_risk > 0, says?.may_stop, [...servers, ...monitors].map(({ state, duty }) => [state, duty])]);
     },
     listen(signal, listener) {
       listeners.add(listener);

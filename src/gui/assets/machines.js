@@ -20,7 +20,7 @@ function machinesOf(status) {
   const [servers, monitors] = [members(status, 'servers'), members(status, 'monitors')];
   const all = status.says.machines.map((machine) => ({
     ...machine,
-    servers: servers.map((server) => ({ ...server, disk: machine.disks.find((disk) => disk.server === server.name) })).filter(({ disk }) => disk),
+    servers: servers.map((server) => ({ ...server, mayStop: status.says.may_stop?.includes(server.name), disk: machine.disks.find((disk) => disk.server === server.name) })).filter(({ disk }) => disk),
     monitors: monitors.filter(({ name }) => machine.monitors.includes(name)),
   }));
   return all.filter((machine) => machine.servers.length + machine.monitors.length).sort(byName);
@@ -61,7 +61,8 @@ function controls(name, question, health) {
     health.refresh();
   }
   // A draining server keeps draining during its machine's maintenance.
-  const hasDuty = (duty) => servers.some((server) => server.duty === duty) && servers.every((server) => [duty, 'drain'].includes(server.duty));
+  const has = (server, duty) => server.duty === duty || (duty === 'maintenance' && server.mayStop);
+  const hasDuty = (duty) => servers.some((server) => has(server, duty)) && servers.every((server) => [duty, 'drain'].includes(server.duty));
   const duties = [['maintenance', 'Maintenance', 'End maintenance'], ['drain', 'Drain', 'Stop draining']];
   const toggles = duties.map(([duty]) => button('', () => assign(duty, hasDuty(duty))));
   const element = el('div', el('div.buttons', button(question, ask), ...toggles), note.element);

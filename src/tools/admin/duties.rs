@@ -82,8 +82,8 @@ fn refuse_second_duty(server: &ServerStatus, duty: ServerDuty) -> anyhow::Result
     }
 }
 
-/// Returns true if the status warns that this server is in maintenance.
-fn may_stop(reason_keys: &BTreeSet<String>, name: &str) -> bool {
+/// Returns true if a draining server is also in maintenance. For other servers, use their duty.
+pub(crate) fn may_stop(reason_keys: &BTreeSet<String>, name: &str) -> bool {
     reason_keys.contains(&reason_key(Health::Warn, SERVER_MAINTENANCE, name))
 }
 

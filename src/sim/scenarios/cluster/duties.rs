@@ -73,6 +73,23 @@ fn maintenance_leaves_a_server_draining_and_counts_it_as_stopped() {
         assert!(duties::end(admin, first, Drain).await.is_err());
         duties::end(admin, first, Maintenance).await.unwrap();
         duties::end(admin, first, Drain).await.unwrap();
+
+        duties::assign(admin, "first", first, Drain).await.unwrap();
+        duties::assign(admin, "first", first, Maintenance).await.unwrap();
+        let while_off = async {
+            wait_for_status(cluster, "it is down for maintenance", |status| {
+                server(status, "server-1").unwrap().state == ServerState::Down
+                    && status.reasons.iter().any(|it| it.contains("for maintenance"))
+            })
+            .await;
+            let refusal = duties::end(admin, first, Drain).await.err().unwrap();
+            assert!(refusal.to_string().contains("also in maintenance"), "{refusal}");
+            duties::end(admin, first, Maintenance).await.unwrap();
+        };
+        Fault::new(Kind::Kill, &["server-1"]).during(cluster, while_off).await;
+        assert!(!is_second_needed(cluster).await, "the maintenance has outlasted its end");
+        assert_eq!(duty_of(cluster, "server-1").await, Drain);
+        duties::end(admin, first, Drain).await.unwrap();
     });
 }
 

@@ -24,14 +24,17 @@ pub(super) fn down<'a>(snapshot: &Snapshot, all: &'a [Machine<'a>]) -> Vec<&'a M
     all.iter().filter(is_down).collect()
 }
 
-pub(super) fn is_down(machine: &Machine<'_>, all: &[Machine<'_>]) -> Reason {
+pub(super) fn is_down(snapshot: &Snapshot, machine: &Machine<'_>, all: &[Machine<'_>]) -> Reason {
     let Machine { id, name, host, servers, monitors, .. } = machine;
     let address = if name == host { String::new() } else { format!(" ({host})") };
     let members = servers.iter().map(|one| one.name.as_str());
     let members: Vec<&str> = members.chain(monitors.iter().map(|one| one.name.as_str())).collect();
     let silent = format!("no answer from {}", listed(&members));
-    let has = |duty| servers.iter().any(|one| one.duty == duty);
-    if has(ServerDuty::Maintenance) && !has(ServerDuty::Serve) {
+    let may_stop = snapshot
+        .servers
+        .iter()
+        .any(|one| one.may_stop() && servers.iter().any(|own| own.name == one.status.name));
+    if may_stop && servers.iter().all(|one| one.duty != ServerDuty::Serve) {
         let text = format!("machine {name}{address} is down for maintenance: {silent}");
         return Reason::warn("machine-maintenance", text).about([id]);
     }

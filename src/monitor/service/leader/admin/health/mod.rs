@@ -36,8 +36,8 @@ use crate::types::{
     Weight,
 };
 use crate::wire::admin::{
-    MONITORS_FULL, MonitorStatus, NEW_LEADER, RebuildStatus, SERVERS_FULL, ServerStatus,
-    StripesStatus, counted, listed, reason_key,
+    MONITORS_FULL, MonitorStatus, NEW_LEADER, RebuildStatus, SERVER_MAINTENANCE, SERVERS_FULL,
+    ServerStatus, StripesStatus, counted, listed, reason_key,
 };
 use crate::wire::machines::Machine;
 use crate::wire::metadata::Absence;
@@ -185,7 +185,7 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>, BTreeSet<Strin
     let down = machines::down(snapshot, &serving);
     let mut reasons = recovery::reasons(snapshot);
     reasons.extend(writes(snapshot));
-    reasons.extend(down.iter().map(|machine| machines::is_down(machine, &all)));
+    reasons.extend(down.iter().map(|machine| machines::is_down(snapshot, machine, &all)));
     reasons.extend(snapshot.servers.iter().filter_map(|server| disks::reason(server, &all)));
     reasons.extend(paths::reasons(snapshot, &all));
     reasons.extend(stripes(snapshot));
@@ -200,7 +200,11 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>, BTreeSet<Strin
     reasons.extend(clients::reasons(snapshot));
     reasons.sort_by_key(|reason| std::cmp::Reverse(reason.health));
     let worst = reasons.first().map_or(Health::Ok, |reason| reason.health);
-    let keys = reasons.iter().flat_map(Reason::keys).collect();
+    // Only this key shows a draining server's maintenance, so no other reason may displace it.
+    let announced = snapshot.servers.iter().filter(|server| server.is_stop_announced);
+    let announced =
+        announced.map(|it| reason_key(Health::Warn, SERVER_MAINTENANCE, &it.status.name));
+    let keys = reasons.iter().flat_map(Reason::keys).chain(announced).collect();
     (worst, reasons.into_iter().map(|reason| reason.text).collect(), keys)
 }
 

@@ -153,6 +153,9 @@ fn absence(server: &Server) -> Option<String> {
         (Some(_), ..) if is_lost => format!(
             "server {name} is lost, because its directory {dir} is gone: its data is rebuilt on other servers where possible; then remove it (okapifs server remove {name})"
         ),
+        (Some(state), ..) if server.is_stop_announced => {
+            format!("server {name} is {state}, for maintenance")
+        }
         (Some(state), _, left) => {
             let (is, or) = match left {
                 Some(0) => (

@@ -432,6 +432,28 @@ fn all_problems_are_reported_with_the_worst_first() {
 }
 
 #[test]
+fn the_maintenance_of_a_draining_server_is_reported_in_every_state() {
+    let check = |happens: fn(&mut Snapshot), expected: &str| {
+        let (mut now, key) = (well(), reason_key(Health::Warn, SERVER_MAINTENANCE, "b"));
+        now.servers[1].status.duty = ServerDuty::Drain;
+        happens(&mut now);
+        assert!(!judge(&now).2.contains(&key), "{expected}");
+        now.servers[1].is_stop_announced = true;
+        let (_, reasons, keys) = judge(&now);
+        assert!(keys.contains(&key), "{keys:?}");
+        assert!(reasons.iter().any(|said| said.contains(expected)), "{reasons:#?}");
+    };
+    let lose_disk = |now: &mut Snapshot| {
+        now.servers[1].status.state = ServerState::Down;
+        now.servers[1].doubt = Some(Doubt::DeadDisk);
+    };
+    check(|_| {}, "may be stopped for maintenance");
+    check(|now| now.servers[1].status.state = ServerState::Down, "b is down, for maintenance");
+    check(switch_off_b, "machine host2 (192.0.2.2) is down for maintenance");
+    check(lose_disk, "has failed");
+}
+
+#[test]
 fn advice_about_a_fast_server_names_the_right_kind_of_server() {
     let says = |now: &Snapshot, text: &str| judge(now).1.iter().any(|said| said.contains(text));
     let mut now = well();
