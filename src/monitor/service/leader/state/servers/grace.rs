@@ -16,6 +16,11 @@ impl Server {
             || self.absence.as_ref().is_some_and(is_dead)
     }
 
+    /// Returns true if a draining server is in maintenance, and is expected to return from it.
+    pub(super) fn is_drain_excused(&self) -> bool {
+        self.is_stop_announced && !self.is_gone() && !self.was_drained_while_absent
+    }
+
     /// Returns the time until which a server that is down may be just rebooting.
     pub(super) fn grace_end(&self) -> Duration {
         let is_gone = self.is_gone() || self.was_drained_while_absent;

@@ -859,7 +859,9 @@ impl Server {
 
     /// Returns true if the server may be down without counting as missing.
     fn is_excused(&self) -> bool {
-        self.entry.duty == ServerDuty::Maintenance || self.goodbye.is_some()
+        self.entry.duty == ServerDuty::Maintenance
+            || self.is_drain_excused()
+            || self.goodbye.is_some()
     }
 
     /// Returns true if the server can rebuild shards now. Getting new shards also depends on its

@@ -199,7 +199,9 @@ impl Servers {
 impl Server {
     /// Returns true if the server's space is gone for good, and it has no shards to hand over.
     fn has_left(&self, now: Duration) -> bool {
-        let is_dead = self.entry.state == ServerState::Down && now >= self.grace_end();
+        let is_dead = self.entry.state == ServerState::Down
+            && now >= self.grace_end()
+            && !self.is_drain_excused();
         let is_usage_known = self.contact != Contact::Unheard && !self.is_scanning();
         let is_done = is_dead || (is_usage_known && self.usage.used_bytes == 0);
         let is_leaving = self.entry.duty == ServerDuty::Drain || self.entry.weight == Weight(0);

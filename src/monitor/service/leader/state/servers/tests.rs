@@ -310,6 +310,23 @@ fn the_reboot_of_a_draining_server_makes_no_shortage_real() {
     }
 }
 
+#[test]
+fn a_draining_server_in_maintenance_is_awaited_unless_it_is_known_to_be_gone() {
+    let mut servers = servers_with_history(4);
+    report_full(&mut servers, ONE, 0);
+    servers.set(ONE, on(ServerDuty::Drain));
+    servers.set_stop_announced(ONE, true);
+    servers.tick(at(20));
+    (2..=4).for_each(|number| report_full(&mut servers, ServerId(number), 0));
+    let is_real = |it: &Servers| it.circumstances(ANY.class, &BTreeMap::new(), at(901)).is_settled;
+    assert!(!is_real(&servers));
+    assert!(!servers.silent_for(Some(at(900)), at(901)).contains(&(ONE, EPOCH)));
+    let absences = servers.absences();
+    assert!(absences.stopped.contains(&ONE) && absences.leaving.contains(&ONE));
+    servers.revoked(ONE);
+    assert!(is_real(&servers) && servers.absences().missed.contains(&ONE));
+}
+
 fn one_of_three_full() -> Servers {
     let mut servers = servers_with_history(3);
     (1..=3).for_each(|number| report_full(&mut servers, ServerId(number), 0));
