@@ -141,7 +141,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     ));
     if address.is_loopback() {
         print::line(format_args!(
-            "no other machine can reach {}: create the cluster with --listen HOST if other machines will join",
+            "no other machine can reach {}, a loopback address: if other machines will join, create the cluster again, and give --listen this machine's IP address on your network",
             address.monitor()
         ));
     }
