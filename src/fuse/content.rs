@@ -9,18 +9,17 @@ use fuser::{
 
 use super::adapter::Adapter;
 use super::answer::{answer, at_once, contained};
+use super::attempts::Attempts;
 use super::metrics::{self, Kind, Wait};
 use super::mount_state::{Shared, Write};
 use super::privileges::Author;
+use super::racing_create::Opener;
+use super::reader::Reader;
 use super::reply::{Answer, Reply};
 use super::translate::{self, permissions};
-use crate::client::fs::{Caller, Handle, OpenMode, Place, SetAttr};
-use crate::types::{Attr, Errno, FileKind, Ino};
+use crate::client::fs::{Caller, Handle, Place};
+use crate::types::Errno;
 use crate::wire::activity::Load;
-
-/// The number of attempts to create or open a file while other mounts keep creating and removing
-/// it.
-const CREATE_ATTEMPTS: usize = 16;
 
 pub(super) fn create(
     on: &Adapter,
@@ -34,10 +33,12 @@ pub(super) fn create(
     let (mode, open) = (permissions(mode), translate::open_mode(flags));
     let exclusive = flags & libc::O_EXCL != 0;
     let truncator = (flags & libc::O_TRUNC != 0).then(|| Author::by_user(by));
+    let opener = Opener { uid: caller.uid, reader: Reader::of(by), mode: open, truncator };
     let changed = vec![(dir, Some(name.clone()))];
     on.change(Kind::Change, by, reply, changed, move |my, reply| async move {
         let named = Some((dir, name.as_slice()));
-        for _ in 0..CREATE_ATTEMPTS {
+        let mut attempts = Attempts::begin();
+        loop {
             match my.fs.create(caller, dir, &name, mode, open).await {
                 Ok((attr, handle)) => {
                     return my.created(named, &attr, (handle, open), reply).await;
@@ -45,55 +46,16 @@ pub(super) fn create(
                 Err(Errno::Exists) if !exclusive => {}
                 Err(errno) => return reply.error(errno),
             }
-            match open_existing(&my, caller, (dir, &name), open, truncator).await {
+            match opener.open_existing(&my, (dir, &name)).await {
                 Ok(Some((attr, handle))) => {
                     return my.send_created(named, &attr, (handle, open), reply).await;
                 }
+                Ok(None) if attempts.gives_up() => return reply.error(Errno::Stale),
                 Ok(None) => {}
                 Err(errno) => return reply.error(errno),
             }
         }
-        reply.error(Errno::Stale);
     });
-}
-
-/// Opens a file that another mount created after the kernel had found the name free. Returns `None`
-/// if the file has been removed again.
-///
-/// The kernel checks no permissions on a file that it believes it has created. So this opens only
-/// the caller's own files, for which the mode alone decides. For any other file it returns ESTALE,
-/// which makes the kernel look again and check. The kernel does that only once in a system call.
-async fn open_existing(
-    my: &Shared,
-    caller: Caller,
-    (dir, name): (Ino, &[u8]),
-    open: OpenMode,
-    truncator: Option<Author>,
-) -> Result<Option<(Attr, Handle)>, Errno> {
-    let attr = match my.fs.lookup(dir, name).await {
-        Err(Errno::NotFound) => return Ok(None),
-        found => found?,
-    };
-    let writes = open.write || truncator.is_some();
-    let needed = if open.read { libc::S_IRUSR } else { 0 } | if writes { libc::S_IWUSR } else { 0 };
-    let is_own = attr.kind == FileKind::Regular && attr.uid == caller.uid;
-    // Only the kernel knows whether an executable that it has seen is running.
-    let may_run = attr.mode & 0o111 != 0 && my.known.knows(my.nodes.node(attr.ino));
-    if !is_own || u32::from(attr.mode) & needed != needed || may_run {
-        return Err(Errno::Stale);
-    }
-    let handle = match my.fs.open(attr.ino, open).await {
-        Err(Errno::Stale | Errno::NotFound) => return Ok(None),
-        opened => opened?,
-    };
-    let attr = match truncator {
-        Some(by) => my.setattr(attr.ino, SetAttr { size: Some(0), ..SetAttr::default() }, by).await,
-        None => Ok(attr),
-    };
-    if attr.is_err() {
-        my.fs.release(handle).await;
-    }
-    attr.map(|attr| Some((attr, handle)))
 }
 
 pub(super) fn read(

@@ -62,12 +62,13 @@
 //! # Deliberate omissions
 //!
 //! The adapter leaves permission checks to the kernel (`default_permissions` and POSIX ACLs), apart
-//! from the additional checks for snapshots in `reader`. It does not implement poll, and its only
-//! ioctl serves `okapifs sync`. The kernel handles locks on directories itself and sends no request
-//! for them, so they apply to this host only.
+//! from those in `reader` and `racing_create`. It does not implement poll, and its only ioctl serves
+//! `okapifs sync`. The kernel handles locks on directories itself and sends no request for them, so
+//! they apply to this host only.
 
 mod adapter;
 mod answer;
+mod attempts;
 mod attributes;
 mod cache_mode;
 mod capabilities;
@@ -100,6 +101,7 @@ mod notify;
 mod privileges;
 mod process;
 mod programs;
+mod racing_create;
 mod reader;
 mod reply;
 mod retries;

@@ -4,6 +4,7 @@ use fuser::{INodeNo, ReplyEmpty, ReplyEntry, Request};
 
 use super::adapter::Adapter;
 use super::answer::{answer, or_refuse};
+use super::attempts::Attempts;
 use super::inode_table::NameKey;
 use super::metrics::Kind;
 use super::reader::Reader;
@@ -11,10 +12,6 @@ use super::reply::Answer;
 use super::translate;
 use crate::client::fs::{Caller, NewInode};
 use crate::types::{Attr, Errno};
-
-/// How many files in a row may be removed between a lookup and its pin before the lookup is
-/// answered without a pin.
-const PIN_ATTEMPTS: usize = 8;
 
 /// A name in a directory.
 type Name<'a> = (INodeNo, &'a [u8]);
@@ -34,7 +31,8 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
                 && !my.fs.is_referred(attr.ino)
                 && my.known.has_name(my.nodes.node(attr.ino), NameKey::of(dir, &name))
         };
-        for attempt in 1.. {
+        let mut attempts = Attempts::begin();
+        loop {
             let attr = match my.fs.lookup(dir, &name).await {
                 Ok(attr) if drops && has_entry(&attr) => return reply.error(Errno::Stale),
                 Ok(attr) => attr,
@@ -53,7 +51,7 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
             // The lookup is counted before the lease is checked, so a later recall pins the file.
             my.looked_up(Some(named), &attr);
             let is_protected = !my.fs.needs_pin(&attr) || my.fs.pin_for_use(attr.ino).await;
-            if is_protected || attempt == PIN_ATTEMPTS {
+            if is_protected || attempts.gives_up() {
                 return my.send_entry(reply, &my.entry(Some(named), &attr));
             }
             my.forget(my.nodes.node(attr.ino), 1);

@@ -9,7 +9,7 @@ use fuser::Request;
 
 use super::thread::Thread;
 use crate::client::fs::Fs;
-use crate::types::gates::{EXECUTE, READ, User};
+use crate::types::gates::{EXECUTE, Gate, READ, User};
 use crate::types::{Attr, Errno, FileKind, Ino};
 
 /// The kernel's flag for opening a file in order to run it.
@@ -31,6 +31,12 @@ pub(super) struct Reader {
 impl Reader {
     pub(super) fn of(request: &Request) -> Self {
         Self { uid: request.uid(), gid: request.gid(), thread: request.pid() }
+    }
+
+    /// Returns a caller whose thread is not visible.
+    #[cfg(test)]
+    pub(super) fn unseen(uid: Option<u32>) -> Self {
+        Self { uid, gid: uid, thread: 0 }
     }
 
     pub(super) async fn may_open(self, fs: &Fs, ino: Ino, flags: i32) -> Result<(), Errno> {
@@ -56,6 +62,19 @@ impl Reader {
         }
     }
 
+    /// Returns true if the caller certainly has these permission bits. With `idmap`, only the kernel
+    /// knows how the caller's IDs relate to the file's.
+    pub(super) fn passes(self, gate: &Gate, bits: u16) -> bool {
+        let Some(uid) = self.uid else { return false };
+        let admits = |groups: Option<Vec<u32>>| gate.admits(&User { uid, groups }, bits);
+        let admits_thread = |it: Thread| it.writes_everything() || admits(Some(self.groups(it)));
+        admits(None) || Thread::of(self.thread).is_some_and(admits_thread)
+    }
+
+    fn groups(self, thread: Thread) -> Vec<u32> {
+        thread.groups.into_iter().chain(self.gid).collect()
+    }
+
     async fn check(self, fs: &Fs, ino: Ino, bits: u16) -> Result<(), Errno> {
         if !ino.is_past() {
             return Ok(());
@@ -71,7 +90,7 @@ impl Reader {
         };
         let admits_thread = |thread: Thread| {
             thread.reads_everything()
-                || admits(Some(thread.groups.into_iter().chain(self.gid).collect()))
+                || admits(Some(self.groups(thread)))
         };
         match admits(None) || Thread::of(self.thread).is_some_and(admits_thread) {
             true => Ok(()),

@@ -9,6 +9,8 @@ use crate::env::system::proc;
 
 /// CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH.
 const READS_EVERYTHING: u64 = 0b110;
+/// CAP_DAC_OVERRIDE.
+const WRITES_EVERYTHING: u64 = 0b010;
 
 /// The IDs with which a thread accesses files.
 #[derive(PartialEq, Eq, Debug)]
@@ -41,11 +43,19 @@ impl Thread {
         })
     }
 
-    /// Returns true if it may read every file, like a backup program with a capability. Any user
-    /// can have capabilities in a user namespace of their own, so those do not count.
+    /// Returns true if it may read every file, like a backup program with a capability.
     pub(super) fn reads_everything(&self) -> bool {
+        self.has_any(READS_EVERYTHING)
+    }
+
+    pub(super) fn writes_everything(&self) -> bool {
+        self.has_any(WRITES_EVERYTHING)
+    }
+
+    /// Any user can have capabilities in a user namespace of their own, so those do not count.
+    fn has_any(&self, capabilities: u64) -> bool {
         let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/user")).ok();
-        self.capabilities & READS_EVERYTHING != 0
+        self.capabilities & capabilities != 0
             && namespace(&self.id.to_string()).is_some_and(|it| Some(it) == namespace("self"))
     }
 }

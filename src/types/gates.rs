@@ -12,6 +12,8 @@ use super::acl::Acl;
 
 /// The permission bit for reading a file or listing a directory.
 pub(crate) const READ: u16 = 0o4;
+/// The permission bit for writing a file.
+pub(crate) const WRITE: u16 = 0o2;
 /// The permission bit for searching a directory or running a file.
 pub(crate) const EXECUTE: u16 = 0o1;
 
@@ -53,7 +55,7 @@ impl Gate {
         self.acl.is_empty() && self.mode & all == all
     }
 
-    fn admits(&self, user: &User, bits: u16) -> bool {
+    pub(crate) fn admits(&self, user: &User, bits: u16) -> bool {
         if user.uid == self.uid {
             return self.mode >> 6 & bits == bits;
         }

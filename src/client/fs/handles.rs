@@ -33,9 +33,10 @@ impl Fs {
             None => self.files.open(&file, open, None, self.hold_snapshot(ino)),
         };
         // Under a shared lease no pin is needed, because the monitors recall the lease before they
-        // free the file. They do not recall it from the mount that removes the file.
-        if file.state.lock().pin.generation().is_none()
-            && (self.session.cached_attr(ino).is_none() || self.files.may_be_unlinking(ino))
+        // remove the last name. They do not recall it from the mount that removes the file.
+        let has_name = || self.session.cached_attr(ino).is_some_and(|attr| attr.nlink > 0);
+        if !file.state.lock().pin.is_confirmed()
+            && (!has_name() || self.files.may_be_unlinking(ino))
             && let Err(errno) = self.pin(&file).await
         {
             self.release(handle).await;
@@ -225,8 +226,12 @@ impl Fs {
     /// refers to the file by more than that name.
     pub async fn keep(&self, ino: Ino) -> Result<(), Errno> {
         self.refers(ino);
-        match self.pin(&self.files.get(ino)).await {
-            // Another mount has removed it.
+        self.pin_unless_removed(&self.files.get(ino)).await
+    }
+
+    /// Like [`Self::pin`], but succeeds if another mount has removed the file.
+    pub(super) async fn pin_unless_removed(&self, file: &Arc<File>) -> Result<(), Errno> {
+        match self.pin(file).await {
             Err(Errno::Stale | Errno::NotFound) => Ok(()),
             kept => kept,
         }

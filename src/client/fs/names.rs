@@ -445,7 +445,7 @@ impl Fs {
         if let Some(file) = ino.and_then(|ino| self.files.find(ino))
             && file.state.lock().is_open_unpinned()
         {
-            self.pin(&file).await?;
+            self.pin_unless_removed(&file).await?;
         }
         Ok(Some(unlinking))
     }

@@ -10,7 +10,20 @@ use crate::wire::queries::Query;
 impl Fs {
     /// Returns true if a lookup that finds this inode must [pin](Self::pin_for_use) it.
     pub(crate) fn needs_pin(&self, attr: &Attr) -> bool {
-        attr.kind == FileKind::Regular && !self.is_leased(attr.ino)
+        attr.kind == FileKind::Regular && !(self.is_leased(attr.ino) && self.has_name(attr.ino))
+    }
+
+    /// Returns true if a leased file is known to have a name. The monitors free a nameless file
+    /// without recalling its leases.
+    fn has_name(&self, ino: Ino) -> bool {
+        let cached = self.session.leases.cache.lock().attr(ino).map(|attr| attr.nlink);
+        // A change may remove a file's attributes from the cache, but its holder knows them.
+        let held = || {
+            let file = self.files.find(ino)?;
+            let state = file.state.lock();
+            state.base.as_ref().filter(|_| state.grant.is_held()).map(|base| base.nlink)
+        };
+        ino.is_past() || cached.or_else(held).is_some_and(|links| links > 0)
     }
 
     /// Returns true if another mount cannot remove the file without a recall, which pins it if the

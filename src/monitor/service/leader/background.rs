@@ -208,7 +208,7 @@ fn look_at_volumes(leader: &Leadership) {
     }
 }
 
-async fn free_orphans(leader: &Leadership) {
+async fn free_orphans(leader: &Arc<Leadership>) {
     while let Err(error) = close_forgotten(leader).await {
         log::warn!("postponed the search for deleted files that are no longer open: {error}");
         tokio::time::sleep(RETRY_DELAY).await;
@@ -226,7 +226,7 @@ async fn free_orphans(leader: &Leadership) {
 
 /// Releases the removed files that were closed just as an earlier leader died. Waits for the grace
 /// period first, in which the sessions report their open files.
-async fn close_forgotten(leader: &Leadership) -> Result<(), Refusal> {
+async fn close_forgotten(leader: &Arc<Leadership>) -> Result<(), Refusal> {
     leader.wait_for_grace().await?;
     for (session, _) in query::sessions(&*leader.store)? {
         let_go_of_closed(leader, session).await?;
@@ -235,12 +235,12 @@ async fn close_forgotten(leader: &Leadership) -> Result<(), Refusal> {
 }
 
 /// Releases the removed files that a session keeps and does not have open.
-async fn let_go_of_closed(leader: &Leadership, session: SessionId) -> Result<(), Refusal> {
+async fn let_go_of_closed(leader: &Arc<Leadership>, session: SessionId) -> Result<(), Refusal> {
     let kept = query::orphans(&*leader.store, session)?;
     leader.let_go(kept.into_iter().map(|ino| (session, ino)).collect()).await
 }
 
-async fn free_all(leader: &Leadership) -> Result<(), Refusal> {
+async fn free_all(leader: &Arc<Leadership>) -> Result<(), Refusal> {
     const PORTION: usize = 256;
     let mut swept = None;
     loop {

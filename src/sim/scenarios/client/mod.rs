@@ -35,6 +35,7 @@ mod recovery;
 mod replacing;
 mod round_trips;
 mod servers;
+mod sharing;
 mod tap;
 mod wal;
 mod writing;

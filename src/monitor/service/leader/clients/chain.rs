@@ -92,7 +92,7 @@ impl Leadership {
 
     /// Lifts the fences of an applied chain. Returns `None` if it must be proposed again.
     async fn settle_links(
-        &self,
+        self: &Arc<Self>,
         session: SessionId,
         mutations: &[Mutation],
         fences: Vec<Fence>,

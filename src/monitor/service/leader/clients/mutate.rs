@@ -195,7 +195,7 @@ impl Leadership {
 
     /// Lifts the fence of a change that has left the log, and drops the pins that it does not need.
     pub(super) async fn lift(
-        &self,
+        self: &Arc<Self>,
         session: SessionId,
         op: &Op,
         fence: Fence,

@@ -112,7 +112,13 @@ impl Leadership {
                     Ok(self.state.lock().pins.pin(session, *ino, *generation).ok())
                 })
                 .await?;
-                let told = self.read(session, query, budget)?;
+                let mut told = self.read(session, query, budget)?;
+                // Without a name or this session's `O` record, another session's close frees the file.
+                if matches!(&told.0, Ok(Answer::Map(slice)) if slice.attr.nlink == 0)
+                    && !query::is_orphan(&*self.store, session, *ino)?
+                {
+                    told = (Err(Errno::Stale), Vec::new(), Vec::new());
+                }
                 if told.0.is_err() {
                     self.state.lock().pins.unpin(session, *ino, *generation);
                 }

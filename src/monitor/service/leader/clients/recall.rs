@@ -89,6 +89,23 @@ impl Fence {
         Self { leader: Arc::clone(leader), changed, moves: Vec::new(), removals: Vec::new() }
     }
 
+    /// Blocks opens of a nameless inode that a session is about to release. Returns `None` if the
+    /// session may have it open.
+    pub(super) fn unless_open(
+        leader: &Arc<Leadership>,
+        session: SessionId,
+        ino: Ino,
+    ) -> Option<Self> {
+        let mut fence = Self::around(leader, Vec::new());
+        let pinned_by = {
+            let mut state = leader.state.lock();
+            let is_detached = state.sessions.detached().contains_key(&session);
+            (!is_detached && !state.pins.is_open(session, ino)).then(|| state.pins.fence(ino))
+        };
+        fence.removals.push(Removal { ino, pinned_by: pinned_by? });
+        Some(fence)
+    }
+
     /// Blocks opens of the inodes that lose a name. Returns false if the names refer to other
     /// inodes by now, or if the removal has to wait for detached sessions.
     fn fence_opens(&mut self, op: &Op) -> Result<bool, Refusal> {

@@ -1,10 +1,12 @@
 //! Opens, attaches, renews and closes client sessions.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::FutureExt;
 
-use crate::env::sometimes;
+use super::recall::Fence;
+use crate::env::{sometimes, task};
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::{query, records};
 use crate::monitor::raft::Proof;
@@ -413,7 +415,7 @@ impl Leadership {
     /// Unpins the inodes that a client has closed, and frees any that lost their last name
     /// meanwhile.
     pub(crate) async fn unpin(
-        &self,
+        self: &Arc<Self>,
         session: SessionId,
         pins: Vec<(Ino, u64)>,
     ) -> Result<Response, Refusal> {
@@ -431,20 +433,28 @@ impl Leadership {
     /// Releases the nameless inodes that these sessions keep but have closed. Call this both after
     /// a close and after a removal: a file may be closed while the command that removes its last
     /// name is in flight, and that command still lists it as open.
-    pub(crate) async fn let_go(&self, kept: Vec<(SessionId, Ino)>) -> Result<(), Refusal> {
-        let mut unpins = Vec::new();
-        for (session, ino) in kept {
-            let is_open = {
-                let state = self.state.lock();
-                state.pins.is_open(session, ino) || state.sessions.detached().contains_key(&session)
-            };
-            if !is_open && query::is_orphan(&*self.store, session, ino)? {
-                unpins.push(Action::Unpin { session, ino });
+    pub(crate) async fn let_go(
+        self: &Arc<Self>,
+        kept: Vec<(SessionId, Ino)>,
+    ) -> Result<(), Refusal> {
+        let mut kept = kept.into_iter().peekable();
+        while kept.peek().is_some() {
+            let mut unpins = Vec::new();
+            while unpins.len() < UNPINS_MAX
+                && let Some((session, ino)) = kept.next()
+            {
+                if query::is_orphan(&*self.store, session, ino)?
+                    && let Some(fence) = Fence::unless_open(self, session, ino)
+                {
+                    let unpinned = self.submit(Action::Unpin { session, ino });
+                    // The task keeps the fence until the outcome, even if the client disconnects.
+                    unpins.push(task::spawn(unpinned.inspect(|_| drop(fence))));
+                }
             }
-        }
-        for together in unpins.chunks(UNPINS_MAX) {
-            try_join_all(together.iter().map(|unpin| self.submit(unpin.clone()))).await?;
-            self.orphaned.notify_one();
+            for unpinned in unpins {
+                unpinned.await.unwrap_or(Err(Refusal::NoLeader))?;
+                self.orphaned.notify_one();
+            }
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! in memory (clients report them again after a failover), and lists them in the command that
 //! removes the last link. No pin may be added unnoticed between reading the pins and applying that
 //! command. So an inode whose name is being removed is *fenced*, and an open of it waits until the
-//! fence is lifted.
+//! fence is lifted. The same applies while a session releases an inode that has no name.
 //!
 //! A client that gets no reply repeats its call on a new connection, and both calls may arrive. If
 //! the abandoned call arrives last, the file may already be closed, and its new pin would never be
