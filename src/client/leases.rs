@@ -97,6 +97,10 @@ pub(crate) struct Leases {
     /// Held while returned leases are being sent.
     pub(super) sending: tokio::sync::Mutex<()>,
     pub(super) recalls: AtomicU64,
+    /// How often a recall has stopped waiting for the kernel to drop pages.
+    pub(super) page_timeouts: AtomicU64,
+    /// The files in which a recall has skipped a page that the kernel may not have dropped yet.
+    pub(super) skipped: watch::Sender<Vec<Ino>>,
     /// The kernel may cache no names or attributes, because another process is about to serve it.
     pub(super) is_leaving: AtomicBool,
     /// The root volume's space usage, or `None` if this mount has changed something since it was

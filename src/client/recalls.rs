@@ -7,12 +7,14 @@
 //! because a file under a lease is opened without telling the monitors.
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until};
 
 use super::core::metadata_cache::Invalidation;
 use super::file::File;
@@ -104,28 +106,58 @@ impl Leases {
     /// Invalidates the metadata in the kernel, and drops the pages of open files in two stages (see
     /// [`page_lease`](super::core::page_lease)).
     async fn invalidate(&self, invalid: Vec<Invalidation>, open: &[Arc<File>], now: Duration) {
-        let whole = open.iter().map(|file| Stale::all_pages(file.ino));
-        self.forget_in_kernel(invalid, whole.collect(), now).await;
-        join_all(open.iter().map(|file| self.invalidate_read_meanwhile(file))).await;
+        let metadata = self.forget_in_kernel(invalid, Vec::new(), now);
+        join_all(open.iter().map(|file| self.drop_pages(file, 0..u64::MAX))).await;
+        metadata.await;
+        let second_stages = open.iter().filter_map(|file| {
+            let read_meanwhile = file.state.lock().lease.block_reads()?;
+            Some(self.drop_pages(file, read_meanwhile))
+        });
+        join_all(second_stages).await;
     }
 
-    /// The second stage: drops the pages that were read during the first.
-    async fn invalidate_read_meanwhile(&self, file: &File) {
-        let mut left = Vec::from_iter(file.state.lock().lease.block_reads());
-        let begun = Instant::now();
+    /// Drops a range of pages, and starts again around each page that a waiting call has locked.
+    async fn drop_pages(&self, file: &File, pages: Range<u64>) {
+        let deadline = Instant::now() + PAGE_INVALIDATION_TIMEOUT;
+        let mut left = vec![pages];
         while let Some(pages) = left.pop() {
-            if begun.elapsed() >= PAGE_INVALIDATION_TIMEOUT {
-                // Stop waiting. The kernel drops the remaining pages when it can.
-                left.push(pages);
-                drop(self.forget_changed(vec![Stale::pages(file.ino, left)]));
-                return;
-            }
+            // `forget_changed` starts at once, so it is called only if this branch is polled.
+            let dropped = async {
+                self.forget_changed(vec![Stale::pages(file.ino, vec![pages.clone()])]).await;
+            };
             tokio::select! {
                 biased;
-                () = self.forget_changed(vec![Stale::pages(file.ino, vec![pages.clone()])]) => {}
-                rest = file.when(|state| state.lease.without_waiting(&pages)) => left.extend(rest),
+                () = sleep_until(deadline) => {
+                    // Stop waiting. The kernel drops the remaining pages when it can.
+                    self.page_timeouts.fetch_add(1, Ordering::Relaxed);
+                    left.push(pages.clone());
+                    return drop(self.forget_changed(vec![Stale::pages(file.ino, left)]));
+                }
+                unlocked = file.when(|state| state.lease.without_waiting(&pages)) => {
+                    left.extend(unlocked.free);
+                    self.drop_later(file.ino, unlocked.written);
+                }
+                () = dropped => {}
             }
         }
+    }
+
+    /// Drops pages without delaying the recall. The file counts as [`Self::skipped`] meanwhile.
+    fn drop_later(&self, ino: Ino, pages: Vec<Range<u64>>) {
+        if pages.is_empty() {
+            return;
+        }
+        let skipped = self.skipped.clone();
+        skipped.send_modify(|inos| inos.push(ino));
+        let dropped = self.forget_changed(vec![Stale::pages(ino, pages)]);
+        task::spawn(async move {
+            dropped.await;
+            skipped.send_modify(|inos| {
+                if let Some(at) = inos.iter().position(|other| *other == ino) {
+                    inos.swap_remove(at);
+                }
+            });
+        });
     }
 
     /// Clears the metadata cache, and resolves when the kernel's cache is clear too. Each file that

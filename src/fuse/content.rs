@@ -1,6 +1,7 @@
 //! Handlers for the FUSE requests that create, read and write a file.
 
 use std::io::IoSlice;
+use std::ops::Range;
 
 use bytes::Bytes;
 use fuser::{
@@ -145,10 +146,37 @@ pub(super) fn write(
     }
     let data = Bytes::copy_from_slice(data);
     on.change(Kind::Write, by, reply, vec![(write.ino, None)], move |my, reply| async move {
+        let page = locked_page(offset..offset + data.len() as u64, page_bytes());
+        let page = page.filter(|_| !is_direct && !from_mapping);
+        let _locked = page.map(|page| my.fs.lock_page(write.ino, page));
         let result = my.write(write, data).await;
         if result.is_err() && is_direct {
             my.guard_end(write.ino).await;
         }
         my.written(write, result, reply);
     });
+}
+
+/// Returns the page that the kernel may keep locked during a write through the page cache. That is
+/// the request's last page, if the request covers only a part of it.
+fn locked_page(written: Range<u64>, page_bytes: u64) -> Option<Range<u64>> {
+    let end = written.end.next_multiple_of(page_bytes);
+    let start = end.checked_sub(page_bytes)?;
+    (start < written.start || written.end < end).then_some(start..end)
+}
+
+fn page_bytes() -> u64 {
+    // SAFETY: the call takes a number, and touches no memory.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.unsigned_abs()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_partly_written_last_page_stays_locked() {
+        let pages = [0..25, 25..30, 22..23, 10..30].map(|written| locked_page(written, 10));
+        assert_eq!(pages, [Some(20..30), Some(20..30), Some(20..30), None]);
+    }
 }

@@ -67,6 +67,9 @@ impl Filesystem for Adapter {
         let (ino, thread) = (self.ino(node), by.pid());
         self.inspect(node, by, reply, move |my, reply| async move {
             my.follow_moved_dir(thread, None).await;
+            if handle.is_some() {
+                my.fs.when_skipped_pages_dropped(ino).await;
+            }
             answer!(reply, my.fs.getattr(ino).await, |attr| {
                 // The kernel passes a handle for a `read` or a seek, which use its cached size.
                 match handle {

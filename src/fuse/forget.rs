@@ -9,8 +9,8 @@
 //!   `setattr`, so attributes that were sent very recently are invalidated again a moment later.
 //! * **Pages** of files that are open on this mount. The kernel waits for each page's lock, which a
 //!   reader holds until its read is answered. Reads in flight do not wait for the client that wants
-//!   the lease. But a read takes a long time if no server delivers the stripe, and a cached write
-//!   keeps its page locked until another mount gives up the file. So after
+//!   the lease. But a read takes a long time if no server delivers the stripe, and a dirty mapped
+//!   page cannot be written back until another mount gives up the file. So after
 //!   [`PAGE_INVALIDATION_TIMEOUT`] the remaining pages are left to be dropped in the background.
 //!   (`read` checks the attributes first and drops stale pages, but access through a mapping does
 //!   not.)

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use crate::client::activity::WaitingCall;
-use crate::client::fs::Handle;
+use crate::client::fs::{Fs, Handle};
 use crate::env::metrics::{Counter, Durations, Page};
 use crate::types::{Errno, Ino, LockMode};
 use crate::wire::activity::Call;
@@ -98,9 +98,8 @@ impl Wait {
     }
 }
 
-/// Adds this mount's metrics to `page`. `unsaved` is the number of bytes that have not reached the
-/// cluster yet.
-pub(crate) fn page(page: &mut Page, unsaved: u64) {
+/// Adds this mount's metrics to `page`.
+pub(crate) fn page(page: &mut Page, fs: &Fs) {
     let by_kind = || Kind::NAMES.iter().map(|name| Some(("op", *name))).zip(&REQUESTS);
     page.durations(
         "fuse_request_duration_seconds",
@@ -118,7 +117,13 @@ pub(crate) fn page(page: &mut Page, unsaved: u64) {
         "Bytes that programs have written.",
         [(None, WRITTEN.get())],
     );
-    page.gauges("dirty_bytes", "Written bytes that are not in the cluster yet.", [(None, unsaved)]);
+    page.counters(
+        "page_timeouts_total",
+        "Recalls that have stopped waiting for the kernel to drop a file's pages.",
+        [(None, fs.page_timeouts())],
+    );
+    let unsaved = [(None, fs.unsaved())];
+    page.gauges("dirty_bytes", "Written bytes that are not in the cluster yet.", unsaved);
     let inodes = [(None, KERNEL_INODES.load(Ordering::Relaxed))];
     page.gauges(
         "kernel_inodes",

@@ -12,6 +12,10 @@
 //!
 //! Reads fill the page cache. When the lease is returned, no pages may be cached and none may still
 //! arrive, so the pages are dropped in two [`Stage`]s.
+//!
+//! A write through the page cache can keep one page locked while it waits for the grant. The grant
+//! may be waiting for this recall, or for a mount that is in the same state. Both stages therefore
+//! skip that page.
 
 use std::ops::Range;
 
@@ -20,6 +24,18 @@ pub(crate) struct PageLease {
     state: State,
     /// The number of recalls so far.
     recalls: u64,
+    /// The pages that waiting writes may have locked.
+    written: Vec<Range<u64>>,
+}
+
+/// The parts of a range in which waiting calls have locked some pages.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) struct Unlocked {
+    /// The ranges that no waiting call has locked.
+    pub(crate) free: Vec<Range<u64>>,
+    /// The pages of waiting writes. Such a page is not locked if it has valid data, so it must be
+    /// dropped too, but without waiting.
+    pub(crate) written: Vec<Range<u64>>,
 }
 
 #[derive(Debug, Default)]
@@ -113,21 +129,34 @@ impl PageLease {
         Some(())
     }
 
-    /// If waiting reads have locked some of these pages, returns the ranges that remain to be
-    /// dropped.
-    pub(crate) fn without_waiting(&self, pages: &Range<u64>) -> Option<Vec<Range<u64>>> {
-        let State::Recalled(Stage::Blocking(waiting), _) = &self.state else { return None };
-        let is_among = |read: &Range<u64>| read.start < pages.end && pages.start < read.end;
-        let mut waiting = waiting.iter().filter(|read| is_among(read)).peekable();
+    /// Registers a page that a write may keep locked until [`Self::end_write`].
+    pub(crate) fn begin_write(&mut self, page: Range<u64>) {
+        self.written.push(page);
+    }
+
+    pub(crate) fn end_write(&mut self, page: &Range<u64>) {
+        if let Some(at) = self.written.iter().position(|other| other == page) {
+            self.written.swap_remove(at);
+        }
+    }
+
+    /// Returns `None` unless waiting calls have locked some of these pages.
+    pub(crate) fn without_waiting(&self, pages: &Range<u64>) -> Option<Unlocked> {
+        let reads = match &self.state {
+            State::Recalled(Stage::Blocking(reads), _) => reads.as_slice(),
+            _ => &[],
+        };
+        let is_among = |locked: &&Range<u64>| locked.start < pages.end && pages.start < locked.end;
+        let mut waiting = reads.iter().chain(&self.written).filter(is_among).peekable();
         waiting.peek()?;
         let mut left = vec![pages.clone()];
-        for read in waiting {
+        for locked in waiting {
             let beside = |part: Range<u64>| {
-                [part.start..part.end.min(read.start), part.start.max(read.end)..part.end]
+                [part.start..part.end.min(locked.start), part.start.max(locked.end)..part.end]
             };
             left = left.into_iter().flat_map(beside).filter(|part| !part.is_empty()).collect();
         }
-        Some(left)
+        Some(Unlocked { free: left, written: self.written.iter().filter(is_among).cloned().collect() })
     }
 }
 
@@ -142,8 +171,24 @@ mod tests {
         assert!(!lease.obtained() && lease.begin_caching(&(2..8)).is_some());
         assert_eq!(lease.block_reads(), Some(2..8));
         assert_eq!(lease.begin_caching(&(4..6)), None);
-        assert_eq!(lease.without_waiting(&(2..8)), Some(vec![2..4, 6..8]));
+        let unlocked = Unlocked { free: vec![2..4, 6..8], written: Vec::new() };
+        assert_eq!(lease.without_waiting(&(2..8)), Some(unlocked));
         lease.end_recall();
         assert!(!lease.covers_pages() && lease.obtained());
+    }
+
+    #[test]
+    fn both_stages_skip_the_page_of_a_write_that_began_before_the_recall() {
+        let (mut lease, page) = (PageLease::default(), 4..6);
+        lease.begin_write(page.clone());
+        lease.begin_recall();
+        for _stage in 0..2 {
+            let unlocked = Unlocked { free: vec![0..4, 6..8], written: vec![page.clone()] };
+            assert_eq!(lease.without_waiting(&(0..8)), Some(unlocked));
+            assert_eq!(lease.without_waiting(&(6..8)), None);
+            lease.block_reads();
+        }
+        lease.end_write(&page);
+        assert_eq!(lease.without_waiting(&(0..8)), None);
     }
 }

@@ -1,17 +1,33 @@
 //! The rules for what the kernel may cache, and for how long.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::time::timeout;
+
 use super::{Fs, OpenMode};
 use crate::client::core::grant::Grant;
-use crate::client::leases::{Kernel, Stale};
+use crate::client::file::File;
+use crate::client::leases::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
 use crate::types::{Attr, DataVersion, FileKind, Ino};
 
 /// How long the kernel may cache the metadata of a snapshot. It never changes, but the snapshot may
 /// be deleted.
 const UNCHANGING: Duration = Duration::from_secs(1);
+
+/// A guard that makes recalls skip a page: see [`page_lease`](crate::client::core::page_lease).
+pub(crate) struct LockedPage {
+    file: Arc<File>,
+    page: Range<u64>,
+}
+
+impl Drop for LockedPage {
+    fn drop(&mut self) {
+        self.file.state.lock().lease.end_write(&self.page);
+    }
+}
 
 impl Fs {
     /// Registers the kernel, which receives all invalidations from now on.
@@ -24,8 +40,33 @@ impl Fs {
         if attr.ino.is_past() {
             return UNCHANGING;
         }
+        // Each `read` must then request the attributes, and so wait for the skipped page.
+        if self.session.leases.skipped.borrow().contains(&attr.ino) {
+            return Duration::ZERO;
+        }
         let (now, term_end) = (self.session.monotonic(), self.kernel_term_end());
         self.session.leases.cache.lock().attr_timeout(attr, now, term_end)
+    }
+
+    /// Returns a guard for a write that may keep this page locked in the kernel until its reply.
+    pub(crate) fn lock_page(&self, ino: Ino, page: Range<u64>) -> LockedPage {
+        let file = self.files.get(ino);
+        file.state.lock().lease.begin_write(page.clone());
+        file.changed.notify_waiters();
+        LockedPage { file, page }
+    }
+
+    /// Waits until the kernel has dropped the pages of a file that recalls have skipped.
+    pub(crate) async fn when_skipped_pages_dropped(&self, ino: Ino) {
+        let mut skipped = self.session.leases.skipped.subscribe();
+        let dropped = async { drop(skipped.wait_for(|inos| !inos.contains(&ino)).await) };
+        // A page that takes longer is locked, and so has no data.
+        timeout(PAGE_INVALIDATION_TIMEOUT, dropped).await.ok();
+    }
+
+    /// Returns how often a recall has stopped waiting for the kernel to drop pages.
+    pub(crate) fn page_timeouts(&self) -> u64 {
+        self.session.leases.page_timeouts.load(Ordering::Relaxed)
     }
 
     /// Records that the kernel gets the result of a lookup, which may be negative, and returns how
@@ -95,6 +136,7 @@ impl Fs {
             ("renewals", count(&self.counts.renewals)),
             ("leases", leases),
             ("recalls", count(&self.session.leases.recalls)),
+            ("page_timeouts", self.page_timeouts()),
         ];
         lines.iter().map(|(name, number)| format!("{name} {number}\n")).collect()
     }

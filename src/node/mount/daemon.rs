@@ -130,7 +130,7 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     }
     let (unit, measured) = (at.to_string_lossy().into_owned(), Arc::clone(&fs));
     let _metrics = agent::metrics::serve(&run_dir, unit, move |page| {
-        fuse::metrics::page(page, measured.unsaved());
+        fuse::metrics::page(page, &measured);
     });
     let lender = Lender::start(&config_dir, program)?;
     let serving = Serving {
