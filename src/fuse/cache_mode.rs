@@ -28,7 +28,7 @@ use std::time::Instant;
 use crate::client::PAGE_INVALIDATION_TIMEOUT;
 use crate::client::fs::{Handle, OpenMode};
 use crate::client::journal::{Journal, tables};
-use crate::types::{DataVersion, Ino};
+use crate::types::Ino;
 
 /// Whether an open file goes through the kernel's page cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
@@ -48,16 +48,11 @@ pub(super) struct StaleRange {
     pub length: u64,
 }
 
-/// The maximum number of files for which the version of the kernel's cached pages is remembered.
-const VERSIONS_MAX: usize = 100_000;
-
 /// All files that are open on this mount.
 #[derive(Default)]
 pub(super) struct OpenFiles {
     journal: Journal,
     files: HashMap<Ino, OpenFile>,
-    /// The version that each file had at its last cached open.
-    versions: HashMap<Ino, DataVersion>,
     /// Files whose pages the kernel is dropping, with the start time and the number of
     /// invalidations in progress.
     dropping: HashMap<Ino, (Instant, u32)>,
@@ -113,19 +108,6 @@ impl OpenFiles {
                 self.files.remove(&ino);
             }
         }
-    }
-
-    /// Records the file's version, if known, at a cached open. Returns true if the file had the
-    /// same version at the previous open, so that the cached pages are still valid.
-    pub(super) fn pages_are_of(&mut self, ino: Ino, version: Option<DataVersion>) -> bool {
-        if self.versions.len() >= VERSIONS_MAX {
-            self.versions.clear();
-        }
-        let before = match version {
-            Some(version) => self.versions.insert(ino, version),
-            None => self.versions.remove(&ino),
-        };
-        version.is_some() && before == version
     }
 
     /// Returns true if the kernel must be notified of an open file's size: it does not know this
@@ -302,17 +284,6 @@ mod tests {
         let (files, _) = open_all(&["a", "r"]);
         let whole = Some(StaleRange { offset: 0, length: 0 });
         assert_eq!(files.stale_after_write(FILE, Handle(0), None, 5), whole);
-    }
-
-    #[test]
-    fn pages_are_kept_for_the_version_that_they_are_of() {
-        let (mut files, _) = open_all(&["r"]);
-        let version = |number| Some(DataVersion(number));
-        assert!(!files.pages_are_of(FILE, version(1)), "there are none");
-        assert!(files.pages_are_of(FILE, version(1)));
-        assert!(!files.pages_are_of(FILE, version(2)));
-        assert!(!files.pages_are_of(FILE, None), "not known");
-        assert!(!files.pages_are_of(FILE, version(2)), "they may have been read meanwhile");
     }
 
     #[test]

@@ -35,7 +35,7 @@ use tokio::time::timeout;
 
 use crate::client::journal::{Journal, JournaledMap, RowKey, tables};
 use crate::env::wait;
-use crate::types::Ino;
+use crate::types::{DataVersion, Ino};
 
 /// The time within which the kernel reports a forgotten inode and a FUSE thread reads the report.
 const FORGOTTEN_WITHIN: Duration = Duration::from_millis(20);
@@ -82,6 +82,8 @@ struct Hint {
     steady: Option<Permissions>,
     /// False if the lookup count began in an earlier process, and so may be too high.
     is_count_exact: bool,
+    /// The file's version at its last cached open.
+    version: Option<DataVersion>,
 }
 
 /// The attributes by which the kernel allows a call: mode, owner, group and link count.
@@ -367,6 +369,14 @@ impl InodeTable {
         self.hints.lock().inodes.get(&attr.ino).is_some_and(is_steady)
     }
 
+    /// Records the file's version, if known, at a cached open. Returns true if the file had the
+    /// same version at the previous open, so that the cached pages are still valid.
+    pub(super) fn pages_are_of(&self, node: INodeNo, version: Option<DataVersion>) -> bool {
+        let mut hints = self.hints.lock();
+        let Some(hint) = hints.inodes.get_mut(&node) else { return false };
+        std::mem::replace(&mut hint.version, version) == version && version.is_some()
+    }
+
     /// The mark lasts until the kernel forgets the file.
     pub(super) fn mark_unsteady(&self, node: INodeNo) {
         self.hints.lock().inodes.entry(node).and_modify(|hint| hint.steady = None);
@@ -479,6 +489,18 @@ mod tests {
             assert!(!known.is_steady(&old) && !known.is_steady(&new));
             known.forgets(FILE, u64::MAX);
         }
+    }
+
+    #[test]
+    fn pages_are_kept_for_the_version_that_they_are_of() {
+        let known = InodeTable::new(&Journal::default(), LIMIT);
+        let version = |number| Some(DataVersion(number));
+        look_up(&known, 0);
+        assert!(!known.pages_are_of(FILE, version(1)), "there are none");
+        assert!(known.pages_are_of(FILE, version(1)));
+        assert!(!known.pages_are_of(FILE, version(2)));
+        assert!(!known.pages_are_of(FILE, None), "not known");
+        assert!(!known.pages_are_of(FILE, version(2)), "they may have been read meanwhile");
     }
 
     #[test]

@@ -342,11 +342,11 @@ impl Shared {
             // The file was added to the open files first, so any later change of version drops its
             // pages.
             Caching::Cached => {
-                let version = self.fs.settled_version(ino, mode);
-                match self.open_files.lock().pages_are_of(ino, version) {
-                    true => FopenFlags::FOPEN_KEEP_CACHE,
-                    false => FopenFlags::empty(),
-                }
+                let version = self.fs.settled_version(ino, OpenMode { no_atime: true, ..mode });
+                // A read that must set the access time has to reach this process.
+                let keeps = self.known.pages_are_of(self.nodes.node(ino), version)
+                    && self.fs.settled_version(ino, mode) == version;
+                if keeps { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() }
             }
         };
         (FileHandle(handle.0), pages)

@@ -116,14 +116,16 @@ impl Fs {
     /// `None` if the next read must update the access time, because that read has to reach the
     /// client.
     pub fn settled_version(&self, ino: Ino, mode: OpenMode) -> Option<DataVersion> {
-        let is_ours = |ino| {
-            let file = self.files.find(ino);
-            file.is_some_and(|file| !matches!(file.state.lock().grant, Grant::None))
-        };
+        let mut attr = self.session.cached_attr(ino)?;
+        if let Some(file) = self.files.find(ino) {
+            let state = file.state.lock();
+            if !matches!(state.grant, Grant::None) {
+                return None;
+            }
+            attr.atime = state.accessed.map_or(attr.atime, |read| attr.atime.max(read));
+        }
         let is_noted = mode.read && self.accesses.are_noted(mode);
-        let is_due = |attr: &Attr| is_noted && attr.is_access_due(self.session.now());
-        let attr = self.session.cached_attr(ino).filter(|attr| !is_ours(ino) && !is_due(attr));
-        attr.map(|attr| attr.dv)
+        (!is_noted || !attr.is_access_due(self.session.now())).then_some(attr.dv)
     }
 
     /// Returns the counters of requests, leases and recalls, one per line.
