@@ -344,6 +344,7 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
         Op::CloneAsOf { range, .. } => range.to,
         Op::Unlink { parent, .. } | Op::Rmdir { parent, .. } => *parent,
         Op::SetAttr { ino, .. }
+        | Op::SetOwner { ino, .. }
         | Op::Truncate { ino, .. }
         | Op::Punch { ino, .. }
         | Op::Accessed { ino, .. }

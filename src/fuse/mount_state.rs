@@ -286,16 +286,17 @@ impl Shared {
     }
 
     /// Returns true for a chown of a SQLite index that would change only its ctime. As root, SQLite
-    /// makes that call in each of its hundred attempts to open a database. Each would take the
-    /// grant from the mount that has the database, and stall its writes for seconds.
+    /// makes that call in each of its hundred attempts to open a database. Each would recall the
+    /// grant and the lease of the mount that has the database, and stall its writes for seconds.
     async fn keeps_owner_of_index(&self, ino: Ino, changes: SetAttr) -> Result<bool, Errno> {
         let is_chown = translate::is_nothing(&SetAttr { uid: None, gid: None, ..changes });
         if !is_chown || !self.fs.locks.wal.is_marked(ino, WalFile::Index) {
             return Ok(false);
         }
-        let Attr { uid, gid, mode, xattrs, .. } = self.fs.getattr(ino).await?;
-        let has_privileges = !privileges::are_none(mode) || xattrs > 0;
-        Ok((changes.uid, changes.gid) == (Some(uid), Some(gid)) && !has_privileges)
+        let attr = self.fs.getattr(ino).await?;
+        Ok((changes.uid, changes.gid) == (Some(attr.uid), Some(attr.gid))
+            && privileges::are_none(attr.mode)
+            && !privileges::has_capabilities(&self.fs, &attr).await?)
     }
 
     /// Replies to a request that has created and opened a file, with or without a name.

@@ -18,7 +18,8 @@
 //! The kernel does not know what was cleared, so its cached attributes are invalidated. The
 //! check and the change run under one exclusive grant ([`Prepare`]), so another host cannot add
 //! privileges in between. The result stays valid while the grant is held, and later writes skip the
-//! check.
+//! check. A change of owner first tries without the grant, and the monitors refuse that if the file
+//! has privileges.
 
 use fuser::Request;
 use futures::FutureExt;
@@ -142,20 +143,25 @@ async fn take(fs: &Fs, attr: &Attr, left: Option<u16>) -> Result<(), Errno> {
         without_receipts(fs.setattr(attr.ino, SetAttr { mode: left, ..SetAttr::default() }))
             .await?;
     }
-    let had_capabilities = attr.xattrs > 0 && take_capabilities(fs, attr.ino).await?;
+    let had_capabilities = has_capabilities(fs, attr).await?;
+    if had_capabilities {
+        match without_receipts(fs.removexattr(attr.ino, CAPABILITY)).await {
+            Err(Errno::NoAttribute) => {}
+            removed => removed?,
+        }
+    }
     if left.is_some() || had_capabilities {
         fs.changed_unseen(vec![(attr.ino, None)]).await;
     }
     Ok(())
 }
 
-/// Removes the file's capabilities. Returns true if it had any.
-async fn take_capabilities(fs: &Fs, ino: Ino) -> Result<bool, Errno> {
-    match fs.getxattr(ino, CAPABILITY).await {
-        Ok(_) => match without_receipts(fs.removexattr(ino, CAPABILITY)).await {
-            Err(Errno::NoAttribute) => Ok(false),
-            other => other.map(|()| true),
-        },
+pub(super) async fn has_capabilities(fs: &Fs, attr: &Attr) -> Result<bool, Errno> {
+    if attr.xattrs == 0 {
+        return Ok(false);
+    }
+    match fs.getxattr(attr.ino, CAPABILITY).await {
+        Ok(_) => Ok(true),
         Err(Errno::NoAttribute | Errno::NotSupported) => Ok(false),
         Err(errno) => Err(errno),
     }

@@ -88,10 +88,8 @@ impl Reader {
             let user = User { uid, groups };
             paths.iter().any(|gates| gates.admit(&user, bits))
         };
-        let admits_thread = |thread: Thread| {
-            thread.reads_everything()
-                || admits(Some(self.groups(thread)))
-        };
+        let admits_thread =
+            |thread: Thread| thread.reads_everything() || admits(Some(self.groups(thread)));
         match admits(None) || Thread::of(self.thread).is_some_and(admits_thread) {
             true => Ok(()),
             false => Err(Errno::AccessDenied),

@@ -104,6 +104,8 @@ pub(crate) const SUBTREE_LEVEL: u32 = 6;
 pub(crate) const SHUTDOWN_LEVEL: u32 = 6;
 /// The monitors remember ended locks, and a returning mount can reclaim them.
 pub(crate) const COURTESY_LEVEL: u32 = 6;
+/// A change of owner needs no grant, unless the file has privileges to lose.
+pub(crate) const SET_OWNER_LEVEL: u32 = 6;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -76,7 +76,7 @@ pub fn left_by(op: &Op, reply: &Result<Reply, Errno>) -> Vec<Ino> {
             vec![create.parent, attr.ino]
         }
         (Op::Link { parent, .. }, Ok(Reply::Inode(attr))) => vec![*parent, attr.ino],
-        (Op::SetAttr { .. }, Ok(Reply::Inode(attr))) => vec![attr.ino],
+        (Op::SetAttr { .. } | Op::SetOwner { .. }, Ok(Reply::Inode(attr))) => vec![attr.ino],
         (Op::Unlink { parent, .. } | Op::Rmdir { parent, .. }, Ok(Reply::Removed(_))) => {
             vec![*parent]
         }

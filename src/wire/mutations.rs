@@ -206,6 +206,10 @@ pub enum Op {
     /// had them, and no other mount has taken a conflicting lock since. They are set in order,
     /// unless the file was freed. It never waits. Answered by [`Reply::Taken`]. Level 6.
     Reclaim { ino: Ino, locks: Vec<LockRequest> },
+    /// Like [`SetAttr`](Self::SetAttr), for a change of owner or group. It fails with
+    /// [`Errno::Busy`] if the file has setuid, setgid or capabilities, which the mount must first
+    /// clear under the grant. Level 6.
+    SetOwner { ino: Ino, changes: AttrChanges },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]

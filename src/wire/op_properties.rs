@@ -13,7 +13,7 @@ use super::locks::SetLock;
 use super::mutations::{Create, Op, Rename, RenameMode};
 use crate::types::level::{
     ALL_DEFER_LEVEL, CANCEL_LEVEL, CLONE_VERSION_LEVEL, COURTESY_LEVEL, LOCK_DELEGATIONS_LEVEL,
-    REDO_ATTRS_LEVEL, WHITEOUT_LEVEL,
+    REDO_ATTRS_LEVEL, SET_OWNER_LEVEL, WHITEOUT_LEVEL,
 };
 use crate::types::{Ino, LockRequest};
 
@@ -36,6 +36,7 @@ impl Op {
                 ALL_DEFER_LEVEL
             }
             Self::Reclaim { .. } => COURTESY_LEVEL,
+            Self::SetOwner { .. } => SET_OWNER_LEVEL,
             Self::Create(_)
             | Self::TmpFile(_)
             | Self::Link { .. }
@@ -75,6 +76,7 @@ impl Op {
             }
             Self::TmpFile(_)
             | Self::SetAttr { .. }
+            | Self::SetOwner { .. }
             | Self::Accessed { .. }
             | Self::Truncate { .. }
             | Self::Punch { .. }
@@ -117,6 +119,7 @@ impl Op {
             | Self::TmpFile(_)
             | Self::Link { .. }
             | Self::SetAttr { .. }
+            | Self::SetOwner { .. }
             | Self::Accessed { .. }
             | Self::Truncate { .. }
             | Self::Punch { .. }
@@ -162,6 +165,7 @@ impl Op {
             | Self::Rmdir { .. }
             | Self::Rename(_)
             | Self::SetAttr { .. }
+            | Self::SetOwner { .. }
             | Self::Accessed { .. }
             | Self::Clone(_)
             | Self::SetXattr { .. }
@@ -204,6 +208,7 @@ impl Op {
             | Self::Rmdir { .. }
             | Self::Rename(_)
             | Self::SetAttr { .. }
+            | Self::SetOwner { .. }
             | Self::Accessed { .. }
             | Self::Truncate { .. }
             | Self::Punch { .. }
@@ -255,6 +260,7 @@ impl Op {
             | Self::Rmdir { .. }
             | Self::Rename(_)
             | Self::SetAttr { .. }
+            | Self::SetOwner { .. }
             | Self::Accessed { .. }
             | Self::Truncate { .. }
             | Self::Punch { .. }
@@ -296,6 +302,7 @@ impl Op {
             | Self::Rmdir { .. }
             | Self::Rename(_)
             | Self::SetAttr { .. }
+            | Self::SetOwner { .. }
             | Self::Accessed { .. }
             | Self::Truncate { .. }
             | Self::Punch { .. }
@@ -353,6 +360,7 @@ impl Op {
             | Self::Rmdir { .. }
             | Self::Rename(_)
             | Self::SetAttr { .. }
+            | Self::SetOwner { .. }
             | Self::Accessed { .. }
             | Self::Truncate { .. }
             | Self::Punch { .. }

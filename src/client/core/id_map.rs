@@ -57,7 +57,9 @@ impl IdMap {
                 }) => {
                     (*uid, *gid) = (self.policy.to_cluster(*uid), self.policy.to_cluster(*gid));
                 }
-                Op::SetAttr { changes, .. } => self.outgoing_changes(changes),
+                Op::SetAttr { changes, .. } | Op::SetOwner { changes, .. } => {
+                    self.outgoing_changes(changes);
+                }
                 Op::SetHeld(sets) => {
                     sets.iter_mut().for_each(|set| self.outgoing_changes(&mut set.changes));
                 }

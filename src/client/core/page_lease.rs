@@ -156,7 +156,10 @@ impl PageLease {
             };
             left = left.into_iter().flat_map(beside).filter(|part| !part.is_empty()).collect();
         }
-        Some(Unlocked { free: left, written: self.written.iter().filter(is_among).cloned().collect() })
+        Some(Unlocked {
+            free: left,
+            written: self.written.iter().filter(is_among).cloned().collect(),
+        })
     }
 }
 

@@ -24,6 +24,7 @@ impl Unanswered {
             subjects.extend(op.names().into_iter().map(|(dir, name)| (dir, Some(name.to_vec()))));
             match op {
                 Op::SetAttr { ino, .. }
+                | Op::SetOwner { ino, .. }
                 | Op::SetXattr { ino, .. }
                 | Op::RemoveXattr { ino, .. }
                 | Op::Link { ino, .. } => subjects.push((*ino, None)),

@@ -46,11 +46,11 @@ impl Fs {
     pub(crate) async fn send_attrs(
         &self,
         session: SessionId,
-        ino: Ino,
-        changes: AttrChanges,
+        op: Op,
+        (ino, changes): (Ino, AttrChanges),
     ) -> Result<Reply, Errno> {
         let (queue, began) = (&self.session.deferred, self.session.monotonic());
-        let (thread, op) = (Requester::current().thread, Op::SetAttr { ino, changes });
+        let thread = Requester::current().thread;
         let wanted = self.directory_for_burst(ino, changes);
         let reply = match wanted.filter(|dir| queue.lock().asks_for_attrs(*dir, session, began)) {
             None => self.session.mutate(session, op).await,

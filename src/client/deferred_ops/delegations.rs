@@ -294,6 +294,7 @@ impl DeferredOps {
             | Op::Rmdir { .. }
             | Op::Rename(_)
             | Op::SetAttr { .. }
+            | Op::SetOwner { .. }
             | Op::Accessed { .. }
             | Op::Truncate { .. }
             | Op::Punch { .. }
@@ -375,6 +376,7 @@ impl DeferredOps {
                 | Op::Rmdir { .. }
                 | Op::Rename(_)
                 | Op::SetAttr { .. }
+                | Op::SetOwner { .. }
                 | Op::Accessed { .. }
                 | Op::Truncate { .. }
                 | Op::Punch { .. }
@@ -518,6 +520,7 @@ fn busy_by(op: &Op) -> Vec<Busy> {
         Op::Create(new) => busy.push(Busy::Inode(new.ino)),
         Op::Link { ino, .. }
         | Op::SetAttr { ino, .. }
+        | Op::SetOwner { ino, .. }
         | Op::SetXattr { ino, .. }
         | Op::RemoveXattr { ino, .. } => busy.push(Busy::Inode(*ino)),
         Op::TmpFile(_)

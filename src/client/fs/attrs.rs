@@ -18,6 +18,8 @@ use crate::client::journal::requests::Step;
 use crate::client::journal::{JournaledMap, Row};
 use crate::client::mutex::Mutex;
 use crate::client::session::unpack;
+use crate::env::sometimes;
+use crate::types::level::SET_OWNER_LEVEL;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
 use crate::wire::mutations::{AttrChanges, Op, Reply};
 use crate::wire::queries::{Answer, Query, Space};
@@ -108,8 +110,8 @@ impl Fs {
     }
 
     /// Like [`Self::setattr`], but runs `first` under the same grant as a change of a regular
-    /// file's size, owner or group. It is skipped if this mount alone can change the file's
-    /// attributes, and the file has neither special mode bits nor capabilities.
+    /// file's size, owner or group. It may be skipped if the file has neither setuid, setgid nor
+    /// capabilities at the moment of the change.
     pub(crate) async fn setattr_after(
         &self,
         first: Preparation<'_>,
@@ -224,10 +226,14 @@ impl Fs {
         if let Some(file) = self.files.find(ino) {
             self.save_dirty_attrs(&file).await?;
         }
-        let sets_mtime = matches!(op, Op::SetAttr { changes, .. } if changes.mtime.is_some());
-        let reply = match *op {
-            Op::SetAttr { changes, .. } => self.send_attrs(session, ino, changes).await,
-            _ => self.session.mutate(session, op.clone()).await,
+        let changes = match *op {
+            Op::SetAttr { changes, .. } | Op::SetOwner { changes, .. } => Some(changes),
+            _ => None,
+        };
+        let sets_mtime = changes.is_some_and(|changes| changes.mtime.is_some());
+        let reply = match changes {
+            Some(changes) => self.send_attrs(session, op.clone(), (ino, changes)).await,
+            None => self.session.mutate(session, op.clone()).await,
         };
         let attr = unpack!(Reply::Inode, reply)?;
         if let Some(file) = self.files.find(ino) {
@@ -335,10 +341,18 @@ impl Fs {
         };
         let change = async {
             let change = self.change_inode_in(session, ino, &op);
-            match first.is_some() && self.session.changed_earlier(Step::Inode).is_none() {
-                true => self.while_held(first, session, &file, change).await,
-                false => change.await,
+            if first.is_none() || self.session.changed_earlier(Step::Inode).is_some() {
+                return change.await;
             }
+            if self.session.has_level(SET_OWNER_LEVEL) {
+                match self.change_inode_in(session, ino, &Op::SetOwner { ino, changes }).await {
+                    Err(Errno::Busy) => {
+                        sometimes!("a chown meets a file with privileges");
+                    }
+                    changed => return changed,
+                }
+            }
+            self.while_held(first, session, &file, change).await
         };
         if changes.atime.is_some() {
             // The new atime must be applied after those of all earlier reads.

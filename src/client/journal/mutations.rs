@@ -80,6 +80,7 @@ impl InFlight {
             | Op::Rmdir { .. }
             | Op::Rename(_)
             | Op::SetAttr { .. }
+            | Op::SetOwner { .. }
             | Op::Truncate { .. }
             | Op::Punch { .. }
             | Op::Clone(_)
@@ -258,6 +259,7 @@ impl Rows {
                 | Op::Rmdir { .. }
                 | Op::Rename(_)
                 | Op::SetAttr { .. }
+                | Op::SetOwner { .. }
                 | Op::Accessed { .. }
                 | Op::Truncate { .. }
                 | Op::Punch { .. }
@@ -298,7 +300,7 @@ impl Rows {
         let sets_mtime = match *op {
             Op::Truncate { mtime, .. } => mtime.is_some(),
             Op::Punch { .. } => true,
-            Op::SetAttr { changes, .. } => changes.mtime.is_some(),
+            Op::SetAttr { changes, .. } | Op::SetOwner { changes, .. } => changes.mtime.is_some(),
             Op::Create(_)
             | Op::TmpFile(_)
             | Op::Link { .. }
@@ -380,6 +382,7 @@ impl Rows {
                 | Op::Rmdir { .. }
                 | Op::Rename(_)
                 | Op::SetAttr { .. }
+                | Op::SetOwner { .. }
                 | Op::Accessed { .. }
                 | Op::Truncate { .. }
                 | Op::Punch { .. }
@@ -424,9 +427,11 @@ impl Rows {
 fn step_of(op: &Op) -> Option<Step> {
     match op {
         Op::Create(_) | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_) => Some(Step::Name),
-        Op::Link { .. } | Op::SetAttr { .. } | Op::SetXattr { .. } | Op::RemoveXattr { .. } => {
-            Some(Step::Inode)
-        }
+        Op::Link { .. }
+        | Op::SetAttr { .. }
+        | Op::SetOwner { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. } => Some(Step::Inode),
         Op::Truncate { mtime: Some(_), .. } => Some(Step::Size),
         Op::Punch { .. } | Op::Clone(_) | Op::CloneAsOf { .. } | Op::CloneVersion { .. } => {
             Some(Step::Content)

@@ -417,9 +417,11 @@ impl Session {
 #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn follows_deferred_ops(ops: &[Op], coupling: Coupling) -> bool {
     match ops[0] {
-        Op::SetAttr { .. } | Op::Clone(_) | Op::CloneAsOf { .. } | Op::CloneVersion { .. } => {
-            ops.len() == 1 || coupling == Coupling::Chain
-        }
+        Op::SetAttr { .. }
+        | Op::SetOwner { .. }
+        | Op::Clone(_)
+        | Op::CloneAsOf { .. }
+        | Op::CloneVersion { .. } => ops.len() == 1 || coupling == Coupling::Chain,
         Op::Create(_)
         | Op::TmpFile(_)
         | Op::Link { .. }

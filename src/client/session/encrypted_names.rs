@@ -161,6 +161,7 @@ fn creations(op: &Op) -> Vec<&Create> {
         | Op::Rmdir { .. }
         | Op::Rename(_)
         | Op::SetAttr { .. }
+        | Op::SetOwner { .. }
         | Op::Accessed { .. }
         | Op::Truncate { .. }
         | Op::Punch { .. }
@@ -249,6 +250,7 @@ impl NameKeys {
             }
             Op::TmpFile(_)
             | Op::SetAttr { .. }
+            | Op::SetOwner { .. }
             | Op::Accessed { .. }
             | Op::Truncate { .. }
             | Op::Punch { .. }

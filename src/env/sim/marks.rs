@@ -96,6 +96,7 @@ pub(crate) const MARKS: &[&str] = &[
     "a rename follows a commit",
     "a rename waits for a later commit",
     "attributes are set while a command is in flight",
+    "a chown meets a file with privileges",
     "a link is not tried",
     "a lock delegation is recalled",
     "a commit overtakes an earlier stripe",

@@ -419,6 +419,7 @@ fn operate(
         Op::Rmdir { parent, name } => tree::rmdir(txn, at, *parent, name, keepers)?,
         Op::Rename(rename) => rename::rename(txn, at, rename, keepers)?,
         Op::SetAttr { ino, changes } => attrs::set(txn, at, *ino, changes)?,
+        Op::SetOwner { ino, changes } => attrs::set_owner(txn, at, *ino, changes)?,
         Op::RedoAttrs(lost) => attrs::redo(txn, at, lost)?,
         Op::SetHeld(files) => attrs::set_held(txn, at, session, files)?,
         Op::Truncate { ino, size, mtime } => {

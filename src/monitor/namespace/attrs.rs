@@ -12,7 +12,7 @@ use super::inodes::{At, live, touch};
 use super::keys;
 use super::records::{Inode, Xattr};
 use super::txn::{Txn, exists, get};
-use crate::monitor::store::StoreError;
+use crate::monitor::store::{Read, StoreError};
 use crate::types::{Errno, Ino, SessionId, Timestamp, limits, sealed};
 use crate::wire::lost_attrs::LostAttrs;
 use crate::wire::mutations::{AttrChanges, HeldAttrs, Reply, XattrMode};
@@ -29,6 +29,27 @@ pub(super) fn set(
 ) -> Result<Reply, Fail> {
     let inode = changed(txn, at, ino, changes)?;
     Ok(write(txn, at, ino, inode))
+}
+
+/// Like [`set`], but refuses a file with privileges.
+pub(super) fn set_owner(
+    txn: &mut Txn<'_>,
+    at: At,
+    ino: Ino,
+    changes: &AttrChanges,
+) -> Result<Reply, Fail> {
+    if has_privileges(txn, ino)? {
+        return Err(Errno::Busy.into());
+    }
+    set(txn, at, ino, changes)
+}
+
+/// Returns true if a file has setuid, setgid or capabilities.
+pub(super) fn has_privileges(read: &dyn Read, ino: Ino) -> Result<bool, StoreError> {
+    const SET_IDS: u16 = 0o6000;
+    let Some(inode) = get(read, &keys::inode(ino))? else { return Ok(false) };
+    Ok(inode.mode & SET_IDS != 0
+        || inode.xattr_names > 0 && exists(read, &keys::xattr(ino, limits::CAPABILITY))?)
 }
 
 /// Replays a change of attributes. It keeps its ctime unless another client has touched the inode,

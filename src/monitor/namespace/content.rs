@@ -4,6 +4,7 @@
 //! backwards from the end of its range. Each step leaves a consistent file: for example, a truncate
 //! sets the size to the part that remains.
 
+use super::attrs;
 use super::extents::{RECORDS_PER_STEP, Surgery, clip, overlapping};
 use super::fail::Fail;
 use super::inodes::{At, live, regular};
@@ -13,7 +14,7 @@ use super::quota;
 use super::records::{Grant, Inode};
 use super::snapshot_view::Past;
 use super::snapshots;
-use super::txn::{Txn, exists, get};
+use super::txn::{Txn, get};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::level::TAKE_OVER_LEVEL;
 use crate::types::{DataVersion, Errno, Extent, Ino, SessionId, Timestamp, limits};
@@ -97,11 +98,8 @@ pub(super) fn truncate(
 /// Returns true if the operation truncates a file with setuid, setgid or capabilities. The mount
 /// must first clear them under the grant.
 pub(super) fn cuts_privileged_file(read: &dyn Read, op: &Op) -> Result<bool, StoreError> {
-    const SET_IDS: u16 = 0o6000;
     let Op::Truncate { ino, .. } = *op else { return Ok(false) };
-    let Some(inode) = get(read, &keys::inode(ino))? else { return Ok(false) };
-    Ok(inode.mode & SET_IDS != 0
-        || inode.xattr_names > 0 && exists(read, &keys::xattr(ino, limits::CAPABILITY))?)
+    attrs::has_privileges(read, ino)
 }
 
 /// Punches a hole of whole blocks.

@@ -57,9 +57,10 @@ impl Describer<'_> {
             }
             Op::Rename(rename) => self.rename(rename, reply),
             Op::Redo(redone) => self.deferred(redone),
-            Op::SetAttr { ino, .. } | Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => {
-                self.inode(&Kind::AttributesSet, *ino)
-            }
+            Op::SetAttr { ino, .. }
+            | Op::SetOwner { ino, .. }
+            | Op::SetXattr { ino, .. }
+            | Op::RemoveXattr { ino, .. } => self.inode(&Kind::AttributesSet, *ino),
             Op::RedoAttrs(lost) => self.inode(&Kind::AttributesSet, lost.set.ino),
             Op::SetHeld(files) => files.iter().try_for_each(|file| {
                 let is_held = grants::holder(self.read, file.ino)? == Some(self.session);

@@ -115,6 +115,7 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
         Op::TmpFile(file) => vec![file.ino],
         Op::Link { ino, .. }
         | Op::SetAttr { ino, .. }
+        | Op::SetOwner { ino, .. }
         | Op::Accessed { ino, .. }
         | Op::Truncate { ino, .. }
         | Op::Punch { ino, .. }
@@ -162,6 +163,7 @@ pub fn directories(op: &Op) -> Vec<Ino> {
         Op::Rename(rename) => vec![rename.parent, rename.new_parent],
         Op::TmpFile(_)
         | Op::SetAttr { .. }
+        | Op::SetOwner { .. }
         | Op::Accessed { .. }
         | Op::Truncate { .. }
         | Op::Punch { .. }
@@ -241,6 +243,7 @@ fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         Op::RedoAttrs(lost) => Ok(vec![lost.set.ino]),
         Op::Link { ino, parent, .. } => Ok(vec![*ino, *parent]),
         Op::SetAttr { ino, .. }
+        | Op::SetOwner { ino, .. }
         | Op::SetXattr { ino, .. }
         | Op::RemoveXattr { ino, .. }
         | Op::Acquire { ino } => Ok(vec![*ino]),
@@ -371,6 +374,7 @@ pub fn waits_for_grace(op: &Op) -> bool {
         | Op::Rmdir { .. }
         | Op::Rename(_)
         | Op::SetAttr { .. }
+        | Op::SetOwner { .. }
         | Op::RedoAttrs(_)
         | Op::SetXattr { .. }
         | Op::RemoveXattr { .. }
@@ -417,6 +421,7 @@ pub fn removed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         | Op::Link { .. }
         | Op::Rename(_)
         | Op::SetAttr { .. }
+        | Op::SetOwner { .. }
         | Op::Accessed { .. }
         | Op::Truncate { .. }
         | Op::Punch { .. }

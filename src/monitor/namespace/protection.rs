@@ -357,6 +357,7 @@ pub(crate) fn adds_to_protected(read: &dyn Read, op: &Op) -> Result<bool, StoreE
         Op::Truncate { ino, .. }
         | Op::Punch { ino, .. }
         | Op::SetAttr { ino, .. }
+        | Op::SetOwner { ino, .. }
         | Op::RemoveXattr { ino, .. } => vec![*ino],
         Op::RedoAttrs(lost) => vec![lost.set.ino],
         // Its holder could change or remove any file in it without asking.

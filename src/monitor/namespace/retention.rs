@@ -146,6 +146,7 @@ fn changes_what_is_shown(op: &Op) -> bool {
         | Op::Rmdir { .. }
         | Op::Rename(_)
         | Op::SetAttr { .. }
+        | Op::SetOwner { .. }
         | Op::RedoAttrs(_)
         | Op::SetHeld(_)
         | Op::SetXattr { .. }

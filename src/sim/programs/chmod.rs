@@ -8,6 +8,7 @@
 //! 3. The monitors always have a prefix of the calls. They get all of them, unless the writer dies
 //!    or records a loss.
 //! 4. A call that may not be deferred is saved when it returns.
+//! 5. No chown leaves setuid on a file, even if another mount sets the bit at the same moment.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::{Debug, Display};
@@ -15,14 +16,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{BoxFuture, join, join_all};
+use futures::{FutureExt, TryFutureExt};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::{ROOT, new_inode, prepared, resolve, set_default_acl, stored};
 use crate::client::Fs;
-use crate::client::fs::{Caller, NewInode, Requester, SetAttr};
+use crate::client::fs::{Caller, NewInode, Prepare, Requester, SetAttr};
+use crate::client::journal::requests::without_receipts;
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::monitor::namespace::{grants, query};
@@ -39,6 +42,7 @@ use crate::wire::mutations::RenameMode;
 
 const FILES: usize = 4;
 const FIRST_MODE: u16 = 0o777;
+const SETUID: u16 = 0o4755;
 /// docs/reference/coherence.md: a thread's first changes are synchronous.
 const SYNCHRONOUS_CALLS: usize = 16;
 /// The delegation of a new directory has usually been returned after this time.
@@ -62,9 +66,11 @@ pub(in crate::sim) enum Step {
     Cross,
     /// A chmod of a new file, whose delegated directory has left the mount's subtree.
     Outside,
+    /// A chown, while a mount sets setuid together with the previous owner.
+    Chown,
 }
 
-pub(super) const ALWAYS: &[Step] = &[Step::Observe, Step::Cross, Step::Outside];
+pub(super) const ALWAYS: &[Step] = &[Step::Observe, Step::Cross, Step::Outside, Step::Chown];
 pub(super) const OPTIONAL: &[Step] = &[Step::Unlink, Step::Snapshot, Step::Remove];
 
 pub(in crate::sim) struct Chmod<'a> {
@@ -116,6 +122,9 @@ impl<'a> Chmod<'a> {
         let may_change = !self.history.cluster.only_reads(&other);
         if step == Step::Cross {
             return self.cross([mount, may_change.then_some(&other)?]).await;
+        }
+        if step == Step::Chown {
+            return self.race_with_setuid(mount, may_change.then_some(&other)?).await;
         }
         // Only the root volume reaches beyond the subtrees. Elsewhere this step is an `Observe`.
         if step == Step::Outside && mount.setup.has_subtree && self.volume.is_none() {
@@ -337,10 +346,43 @@ impl<'a> Chmod<'a> {
         let what = format!("create a file in {inner}");
         let ino = self.history.call(mount, what, refusals, make).await.1?.ok()?;
         let chmod = move |fs: Arc<Fs>| async move {
-            fs.setattr(ino, SetAttr { mode: Some(0o4755), ..SetAttr::default() }).await.map(drop)
+            fs.setattr(ino, SetAttr { mode: Some(SETUID), ..SetAttr::default() }).await.map(drop)
         };
         self.history.call(mount, format!("give setuid to {ino}"), refusals, chmod).await.1?.ok()?;
         self.fail(Checker::Names, "a mount has changed a file outside its subtree")
+    }
+
+    /// Whichever call comes last, the file cannot have both setuid and the new owner.
+    async fn race_with_setuid(&self, mount: &Mount, rival: &Mount) -> Option<()> {
+        const NEW_OWNER: u32 = MAPPED.local;
+        let name = self.last_number.replace(self.last_number.get() + 1).to_string();
+        let ino = self.make(mount, self.top, name, FileKind::Regular).await?.1.ino;
+        let setuid = move |fs: Arc<Fs>| async move {
+            let changes = SetAttr { mode: Some(SETUID), uid: Some(ROOT.uid), ..SetAttr::default() };
+            fs.setattr(ino, changes).await.map(drop)
+        };
+        let chown = move |fs: Arc<Fs>| async move {
+            let changes = SetAttr { uid: Some(NEW_OWNER), ..SetAttr::default() };
+            fs.setattr_after(Some(&ClearSetuid(&fs, ino)), ino, changes).await.map(drop)
+        };
+        // The file may have been lost with its session.
+        let late_chown = async {
+            sleep(Duration::from_millis(self.random.below(10))).await;
+            self.history.call(mount, format!("give {ino} away"), &[Errno::Stale], chown).await
+        };
+        let what = format!("give setuid to {ino}");
+        // A mount's own kernel would not send both calls at once.
+        if rival.session() == mount.session() {
+            self.history.call(rival, what, &[Errno::Stale], setuid).await.1?.ok()?;
+            late_chown.await.1?.ok()?;
+        } else {
+            join(self.history.call(rival, what, &[Errno::Stale], setuid), late_chown).await;
+        }
+        let Attr { mode, uid, .. } = stored(self.history.cluster, ino)?;
+        if mode == SETUID && mount.setup.policy().to_local(uid) == NEW_OWNER {
+            self.fail(Checker::Names, format_args!("{ino} has kept setuid through a chown"));
+        }
+        Some(())
     }
 
     async fn make_directory(&self, mount: &Mount) -> Option<(Span, Attr)> {
@@ -426,6 +468,18 @@ impl<'a> Chmod<'a> {
 
     fn fail(&self, checker: Checker, what: impl Display) -> ! {
         self.history.fail(checker, self.history.now(), what)
+    }
+}
+
+/// The step that the FUSE adapter runs before a chown.
+struct ClearSetuid<'a>(&'a Fs, Ino);
+
+impl Prepare for ClearSetuid<'_> {
+    fn run(&self) -> BoxFuture<'_, Result<(), Errno>> {
+        let (Self(fs, ino), mode) = (self, Some(FIRST_MODE));
+        without_receipts(fs.setattr(*ino, SetAttr { mode, ..SetAttr::default() }))
+            .map_ok(drop)
+            .boxed()
     }
 }
 

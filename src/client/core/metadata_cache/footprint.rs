@@ -66,6 +66,7 @@ pub(super) fn names_left<'a>(
             | Op::Rmdir { .. }
             | Op::Rename(_)
             | Op::SetAttr { .. }
+            | Op::SetOwner { .. }
             | Op::Accessed { .. }
             | Op::Truncate { .. }
             | Op::Punch { .. }
@@ -112,6 +113,7 @@ pub(crate) fn inodes_of(op: &Op, reply: &Reply) -> Vec<Ino> {
         (
             Op::Link { ino, .. }
             | Op::SetAttr { ino, .. }
+            | Op::SetOwner { ino, .. }
             | Op::Truncate { ino, .. }
             | Op::Punch { ino, .. }
             | Op::SetXattr { ino, .. }

@@ -63,6 +63,7 @@ fn grows(op: &Op) -> bool {
         Op::Unlink { .. }
         | Op::Rmdir { .. }
         | Op::SetAttr { .. }
+        | Op::SetOwner { .. }
         | Op::RedoAttrs(_)
         | Op::SetHeld(_)
         | Op::Steps(_)

@@ -318,6 +318,7 @@ impl Leadership {
             | Op::Rmdir { .. }
             | Op::Rename(_)
             | Op::SetAttr { .. }
+            | Op::SetOwner { .. }
             | Op::Accessed { .. }
             | Op::Truncate { .. }
             | Op::Punch { .. }
@@ -371,6 +372,7 @@ fn opened_by(op: &Op) -> Vec<Ino> {
         | Op::Rmdir { .. }
         | Op::Rename(_)
         | Op::SetAttr { .. }
+        | Op::SetOwner { .. }
         | Op::Accessed { .. }
         | Op::Truncate { .. }
         | Op::Punch { .. }

@@ -178,6 +178,7 @@ pub(crate) fn finishes_with_grant(
         | Op::Rmdir { .. }
         | Op::Rename(_)
         | Op::SetAttr { .. }
+        | Op::SetOwner { .. }
         | Op::Accessed { .. }
         | Op::Clone(_)
         | Op::SetXattr { .. }
@@ -256,6 +257,7 @@ pub(crate) fn changes(op: &Op) -> bool {
         | Op::Rmdir { .. }
         | Op::Rename(_)
         | Op::SetAttr { .. }
+        | Op::SetOwner { .. }
         | Op::Accessed { .. }
         | Op::Truncate { .. }
         | Op::Punch { .. }
@@ -289,6 +291,7 @@ fn named_by_op(op: &Op) -> Vec<Ino> {
         | Op::Rmdir { .. }
         | Op::Rename(_)
         | Op::SetAttr { .. }
+        | Op::SetOwner { .. }
         | Op::Accessed { .. }
         | Op::Truncate { .. }
         | Op::Punch { .. }
