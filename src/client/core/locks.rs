@@ -35,6 +35,12 @@ struct Held {
     session: SessionId,
 }
 
+impl Held {
+    fn is_exclusive(&self) -> bool {
+        self.ranges.against(LockRange::WHOLE, LockMode::Shared).is_some()
+    }
+}
+
 impl OwnLocks {
     /// Returns true if the request would change nothing.
     pub(crate) fn is_met(&self, request: &LockRequest) -> bool {
@@ -123,9 +129,12 @@ impl OwnLocks {
 
     /// Returns the handles of the owners that have an exclusive lock.
     pub(crate) fn writers(&self) -> impl Iterator<Item = Handle> {
-        let writes =
-            |held: &&Held| held.ranges.against(LockRange::WHOLE, LockMode::Shared).is_some();
-        self.holders.values().filter(writes).flat_map(|held| &held.handles).copied()
+        self.holders.values().filter(|held| held.is_exclusive()).flat_map(|it| &it.handles).copied()
+    }
+
+    /// Returns the owners that have an exclusive lock.
+    pub(crate) fn exclusive_owners(&self) -> Vec<(LockKind, LockOwner)> {
+        self.holders.iter().filter(|(_, held)| held.is_exclusive()).map(|(key, _)| *key).collect()
     }
 
     /// Returns each owner of fcntl(2) locks, once with each of its handles.

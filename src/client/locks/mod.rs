@@ -133,6 +133,7 @@ impl Locks {
         wait: bool,
         guards_wal: bool,
     ) -> Result<Granted, Errno> {
+        self.let_rivals_in(&request).await;
         let mut waiter = (wait && request.mode.is_some()).then(|| self.waits.waiter(request));
         if waiter.is_none() {
             self.make_way(&request).await;
@@ -150,6 +151,18 @@ impl Locks {
                     return Err(Errno::WouldBlock);
                 }
             }
+        }
+    }
+
+    /// Waits out a pause of [`LockDemand`]. An owner with a lock would only block rivals longer.
+    async fn let_rivals_in(&self, request: &LockRequest) {
+        let pause = self.demand.lock().pause_left(request.ino, self.session.monotonic());
+        let has_lock = |file: Arc<FileLocks>| file.own.lock().has_any(request.kind, request.owner);
+        if !pause.is_zero()
+            && request.mode.is_some()
+            && !self.find(request.ino).is_some_and(has_lock)
+        {
+            tokio::time::sleep(pause).await;
         }
     }
 
@@ -204,6 +217,8 @@ impl Locks {
             drop(locks.session.requests.wait_for_turn().await);
             let session = locks.session.id();
             if let Some(file) = locks.find(ino) {
+                let holders = file.own.lock().exclusive_owners();
+                locks.demand.lock().note_rival(ino, holders, locks.session.monotonic());
                 locks.hear_of_closed(&file).await;
             }
             locks.settle(ino).await;
@@ -416,6 +431,10 @@ impl Locks {
                 Err(error) => Err(error.errno()),
                 Ok(_) => {
                     own.done(step, handle, session);
+                    if !own.has_any(step.kind, step.owner) {
+                        let (owner, now) = ((step.kind, step.owner), self.session.monotonic());
+                        self.demand.lock().note_released(ino, owner, now);
+                    }
                     Ok(())
                 }
             };

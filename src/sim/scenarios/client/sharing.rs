@@ -1,10 +1,18 @@
 //! Scenarios in which two mounts use one file at the same time.
 
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
 use super::harness::{Client, READ_WRITE};
+use super::wal::byte;
+use crate::client::fs::Lock;
+use crate::types::LockMode::Exclusive;
 use crate::types::{Errno, Ino};
 
 stories! { two_mounts_share_a_file:
     a_lease_does_not_open_a_file_that_only_another_mount_keeps,
+    a_busy_writer_lets_a_polling_rival_in,
 }
 
 async fn a_lease_does_not_open_a_file_that_only_another_mount_keeps(client: &Client<'_>) {
@@ -16,4 +24,28 @@ async fn a_lease_does_not_open_a_file_that_only_another_mount_keeps(client: &Cli
     assert!(client.fs.is_leased(ino) && client.fs.needs_pin(&attr));
     assert_eq!(client.fs.open(ino, READ_WRITE).await, Err(Errno::Stale));
     other.fs.release(handle).await;
+}
+
+async fn a_busy_writer_lets_a_polling_rival_in(client: &Client<'_>) {
+    let (other, (ino, handle)) = (client.other(), client.create().await);
+    let (rival, lock) = (other.open(ino).await, byte(0, 1, Exclusive));
+    client.try_lock(handle, lock).await.unwrap();
+    let poll = async {
+        while other.try_lock(rival, lock).await == Err(Errno::WouldBlock) {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let began = Instant::now();
+    let write = async {
+        loop {
+            assert!(began.elapsed() < Duration::from_secs(2), "the rival starves");
+            sleep(Duration::from_millis(330)).await;
+            client.try_lock(handle, Lock { mode: None, ..lock }).await.unwrap();
+            if client.try_lock(handle, lock).await == Err(Errno::WouldBlock) {
+                break;
+            }
+        }
+    };
+    tokio::join!(poll, write);
+    other.fs.release(rival).await;
 }
