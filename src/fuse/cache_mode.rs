@@ -63,6 +63,8 @@ struct OpenFile {
     handles: Vec<OpenHandle>,
     /// The size that the kernel was last notified of, in bytes.
     end: Option<u64>,
+    /// The log has a warning about the file's mapped pages.
+    has_conflict: bool,
 }
 
 #[derive(Clone, Copy, Debug, Encode, Decode)]
@@ -171,6 +173,13 @@ impl OpenFiles {
             None => StaleRange { offset: 0, length: 0 },
         };
         (writer.caching == Caching::Direct && may_be_mapped).then_some(range)
+    }
+
+    /// Returns true only once while the file stays open.
+    pub(super) fn is_first_conflict(&mut self, ino: Ino) -> bool {
+        self.files
+            .get_mut(&ino)
+            .is_some_and(|file| !std::mem::replace(&mut file.has_conflict, true))
     }
 
     /// Returns true if a program may have changed this file through a mapping.

@@ -57,6 +57,8 @@ static REQUESTS: [Requests; Kind::NAMES.len()] =
 pub(super) static READ: Counter = Counter::new();
 /// Bytes that programs have written.
 pub(super) static WRITTEN: Counter = Counter::new();
+/// Write-backs of mapped pages that have followed another mount's change of the file.
+pub(super) static MAPPED_CONFLICTS: Counter = Counter::new();
 /// The number of inodes that the kernel knows.
 pub(super) static KERNEL_INODES: AtomicUsize = AtomicUsize::new(0);
 
@@ -121,6 +123,11 @@ pub(crate) fn page(page: &mut Page, fs: &Fs) {
         "page_timeouts_total",
         "Recalls that have stopped waiting for the kernel to drop a file's pages.",
         [(None, fs.page_timeouts())],
+    );
+    page.counters(
+        "mapped_conflicts_total",
+        "Write-backs of mapped pages that may have overwritten another machine's bytes.",
+        [(None, MAPPED_CONFLICTS.get())],
     );
     let unsaved = [(None, fs.unsaved())];
     page.gauges("dirty_bytes", "Written bytes that are not in the cluster yet.", unsaved);

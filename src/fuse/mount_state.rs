@@ -384,7 +384,25 @@ impl Shared {
     pub(super) async fn write(&self, write: Write, data: Bytes) -> Result<u64, Errno> {
         let change = ContentChange(&self.fs, write.ino, write.by);
         let first: Preparation<'_> = if write.from_mapping { None } else { Some(&change) };
-        self.fs.write_after(first, write.handle, write.place, data, write.sync).await
+        let before = write.from_mapping.then(|| self.fs.foreign_changes(write.ino));
+        let written = self.fs.write_after(first, write.handle, write.place, data, write.sync).await;
+        if written.is_ok() && before.is_some_and(|it| it < self.fs.foreign_changes(write.ino)) {
+            self.report_mapped_conflict(write.ino);
+        }
+        written
+    }
+
+    /// Reports that the kernel has written back whole pages that are older than another mount's
+    /// change. It does not say which of their bytes were modified, so they cannot be merged.
+    fn report_mapped_conflict(&self, ino: Ino) {
+        metrics::MAPPED_CONFLICTS.add(1);
+        if self.open_files.lock().is_first_conflict(ino) {
+            log::warn!(
+                "inode {ino} (`find MNT -inum {ino}`): another machine wrote to this file while a \
+                 program here had changed it through mmap, so bytes may be lost where both used \
+                 one page; write with pwrite instead, or give each machine whole pages"
+            );
+        }
     }
 
     /// Replies through `send` that data was written up to `end`, at the requested offset. The

@@ -20,6 +20,8 @@ pub(crate) struct FileMap {
     extents: BTreeMap<u64, Placed>,
     /// The ranges that are fully known, as start → end. They neither overlap nor touch.
     known: BTreeMap<u64, u64>,
+    /// How often another mount's change has replaced a known version.
+    foreign_changes: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -31,17 +33,24 @@ struct Placed {
 
 impl FileMap {
     pub(crate) fn empty(dv: DataVersion) -> Self {
-        Self { dv, extents: BTreeMap::new(), known: BTreeMap::from([(0, u64::MAX)]) }
+        Self { dv, known: BTreeMap::from([(0, u64::MAX)]), ..Self::default() }
     }
 
     pub(crate) fn dv(&self) -> DataVersion {
         self.dv
     }
 
-    /// Switches the map to version `dv`. If the version differs, the map is emptied.
+    pub(crate) fn foreign_changes(&self) -> u64 {
+        self.foreign_changes
+    }
+
+    /// Switches the map to the monitors' version. If that differs, another mount has changed the
+    /// file, and the map is emptied.
     pub(crate) fn at_version(&mut self, dv: DataVersion) {
         if self.dv != dv {
-            *self = Self { dv, ..Self::default() };
+            let was_known = self.dv != DataVersion::default();
+            let foreign_changes = self.foreign_changes + u64::from(was_known);
+            *self = Self { dv, foreign_changes, ..Self::default() };
         }
     }
 

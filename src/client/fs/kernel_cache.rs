@@ -64,6 +64,11 @@ impl Fs {
         timeout(PAGE_INVALIDATION_TIMEOUT, dropped).await.ok();
     }
 
+    /// Returns a counter that rises when this mount learns that another has changed an open file.
+    pub(crate) fn foreign_changes(&self, ino: Ino) -> u64 {
+        self.files.find(ino).map_or(0, |file| file.state.lock().map.foreign_changes())
+    }
+
     /// Returns how often a recall has stopped waiting for the kernel to drop pages.
     pub(crate) fn page_timeouts(&self) -> u64 {
         self.session.leases.page_timeouts.load(Ordering::Relaxed)

@@ -274,7 +274,7 @@ impl Fs {
         let cloned = |state: &mut FileState, attr: Attr| {
             state.set_size(attr.size);
             state.set_mtime(None);
-            state.map.at_version(attr.dv);
+            state.map.advance(attr.dv);
             state.map.forget();
             state.rebase(attr);
         };
