@@ -6,9 +6,11 @@
 //!
 //! * A read-only handle is cached. Each `read` checks the attributes first (FUSE_AUTO_INVAL_DATA),
 //!   so it sees the new mtime after a direct write through another handle.
+//! * But it is direct if the file is likely to grow, and [`super::file_size`] cannot keep the kernel
+//!   from showing zeros for the new data. That costs a request for each `read`.
 //! * A write-only or append handle is direct, unless a cached *writer* is open. That writer's
 //!   mapping may have dirty pages, which the kernel would write over the directly written data.
-//! * A read-write handle is cached, unless a direct handle is open. Then it is direct too, for the
+//! * A read-write handle is cached, unless a direct writer is open. Then it is direct too, for the
 //!   same reason. It can still map the file (FUSE_DIRECT_IO_ALLOW_MMAP).
 //! * If any handle may have a mapping, a direct write is answered only after its range has been
 //!   invalidated. The kernel drops the pages *before* it sends the write, so a page that is faulted
@@ -48,11 +50,24 @@ pub(super) struct StaleRange {
     pub length: u64,
 }
 
+/// The state of a file that is being opened.
+#[derive(Clone, Copy, Default)]
+pub(super) struct FileView {
+    /// Its size, as far as this mount knows.
+    pub size: u64,
+    /// The lower bound of the kernel's size. It falls behind only if another mount extends the file.
+    pub lowest: u64,
+    /// See [`super::inode_table`].
+    pub is_unsteady: bool,
+}
+
 /// All files that are open on this mount.
 #[derive(Default)]
 pub(super) struct OpenFiles {
     journal: Journal,
     files: HashMap<Ino, OpenFile>,
+    /// The kernel can map a file through a direct handle (Linux 6.6).
+    pub(super) maps_direct: bool,
     /// Files whose pages the kernel is dropping, with the start time and the number of
     /// invalidations in progress.
     dropping: HashMap<Ino, (Instant, u32)>,
@@ -63,6 +78,8 @@ struct OpenFile {
     handles: Vec<OpenHandle>,
     /// The size that the kernel was last notified of, in bytes.
     end: Option<u64>,
+    /// The size when the first handle was opened.
+    first_end: u64,
     /// The log has a warning about the file's mapped pages.
     has_conflict: bool,
 }
@@ -82,11 +99,22 @@ impl OpenFiles {
     }
 
     /// Records a new handle and returns its caching mode.
-    pub(super) fn open(&mut self, ino: Ino, handle: Handle, mode: OpenMode) -> Caching {
-        let file = self.files.entry(ino).or_default();
+    pub(super) fn open(
+        &mut self,
+        ino: Ino,
+        (handle, mode): (Handle, OpenMode),
+        view: FileView,
+    ) -> Caching {
+        let new = || OpenFile { first_end: view.size, ..OpenFile::default() };
+        let file = self.files.entry(ino).or_insert_with(new);
         // The request may have been resent.
         file.handles.retain(|open| open.handle != handle);
-        let caching = file.caching_of(mode);
+        let may_read_zeros = !mode.write && view.is_unsteady && file.is_likely_to_grow(view);
+        let caching = if may_read_zeros && self.maps_direct {
+            Caching::Direct
+        } else {
+            file.caching_of(mode)
+        };
         self.journal.put(handle.0, &(ino, OpenHandle { handle, mode, caching }));
         file.handles.push(OpenHandle { handle, mode, caching });
         caching
@@ -126,7 +154,7 @@ impl OpenFiles {
     pub(super) fn stale_padding(&self, ino: Ino, lowest: u64) -> Option<u64> {
         let file = self.files.get(&ino)?;
         let old_end = file.end.map_or(lowest, |end| end.min(lowest));
-        file.any(|open| open.caching == Caching::Direct).then_some(old_end)
+        file.has_writer(Caching::Direct).then_some(old_end)
     }
 
     /// Records that the kernel was notified of an open file's size.
@@ -190,15 +218,22 @@ impl OpenFiles {
 
 impl OpenFile {
     fn caching_of(&self, mode: OpenMode) -> Caching {
-        let writer_through_cache =
-            self.any(|open| open.mode.write && open.caching == Caching::Cached);
-        let anybody_past_it = self.any(|open| open.caching == Caching::Direct);
-        let better_past_it = !mode.read || mode.append;
-        if mode.write && !writer_through_cache && (better_past_it || anybody_past_it) {
+        let prefers_direct = !mode.read || mode.append || self.has_writer(Caching::Direct);
+        if mode.write && prefers_direct && !self.has_writer(Caching::Cached) {
             Caching::Direct
         } else {
             Caching::Cached
         }
+    }
+
+    /// Returns true if the file is empty, has a local appender, or has grown through another mount
+    /// while it was open here.
+    fn is_likely_to_grow(&self, FileView { size, lowest, .. }: FileView) -> bool {
+        size == 0 || self.any(|open| open.mode.append) || lowest < size && size != self.first_end
+    }
+
+    fn has_writer(&self, caching: Caching) -> bool {
+        self.any(|open| open.mode.write && open.caching == caching)
     }
 
     fn any(&self, is: impl Fn(&OpenHandle) -> bool) -> bool {
@@ -226,7 +261,9 @@ mod tests {
         let mut files = OpenFiles::default();
         let caching = (0..)
             .zip(modes)
-            .map(|(handle, text)| files.open(FILE, Handle(handle), mode(text)))
+            .map(|(handle, text)| {
+                files.open(FILE, (Handle(handle), mode(text)), FileView::default())
+            })
             .collect();
         (files, caching)
     }
@@ -255,7 +292,11 @@ mod tests {
             let mut rest = sequence;
             let mut files = OpenFiles::default();
             for step in 0..4 {
-                files.open(FILE, Handle(step), mode(kinds[rest % kinds.len()]));
+                files.open(
+                    FILE,
+                    (Handle(step), mode(kinds[rest % kinds.len()])),
+                    FileView::default(),
+                );
                 rest /= kinds.len();
                 if step == 2 {
                     files.close(FILE, Handle(step - 2));
@@ -269,14 +310,45 @@ mod tests {
     }
 
     #[test]
+    fn a_reader_is_direct_only_if_an_unsteady_file_is_likely_to_grow() {
+        use Caching::{Cached, Direct};
+        for (first, (lowest, size), is_unsteady, maps_direct, expected) in [
+            ("r", (0, 0), true, true, Direct),
+            ("a", (10, 10), true, true, Direct),
+            ("r", (10, 20), true, true, Direct),
+            ("r", (0, 5), true, true, Direct),
+            ("r", (0, 10), true, true, Cached),
+            ("w", (20, 20), true, true, Cached),
+            ("a", (0, 0), false, true, Cached),
+            ("a", (0, 0), true, false, Cached),
+        ] {
+            let mut files = OpenFiles { maps_direct, ..OpenFiles::default() };
+            let at_first = FileView { size: 10, lowest: 10, is_unsteady: false };
+            files.open(FILE, (Handle(0), mode(first)), at_first);
+            let caching =
+                files.open(FILE, (Handle(1), mode("r")), FileView { size, lowest, is_unsteady });
+            assert_eq!(caching, expected, "{first} {lowest} {size} {is_unsteady} {maps_direct}");
+        }
+    }
+
+    #[test]
+    fn a_direct_reader_does_not_count_as_a_direct_writer() {
+        let mut files = OpenFiles { maps_direct: true, ..OpenFiles::default() };
+        let empty = FileView { size: 0, lowest: 0, is_unsteady: true };
+        assert_eq!(files.open(FILE, (Handle(0), mode("r")), empty), Caching::Direct);
+        assert_eq!(files.stale_padding(FILE, 0), None);
+        assert_eq!(files.open(FILE, (Handle(1), mode("rw")), empty), Caching::Cached);
+    }
+
+    #[test]
     fn a_mode_ends_with_its_last_handle() {
         let (mut files, _) = open_all(&["w", "w"]);
         files.close(FILE, Handle(0));
-        assert_eq!(files.open(FILE, Handle(2), mode("rw")), Caching::Direct);
+        assert_eq!(files.open(FILE, (Handle(2), mode("rw")), FileView::default()), Caching::Direct);
         files.close(FILE, Handle(1));
         files.close(FILE, Handle(2));
         assert!(files.files.is_empty());
-        assert_eq!(files.open(FILE, Handle(3), mode("rw")), Caching::Cached);
+        assert_eq!(files.open(FILE, (Handle(3), mode("rw")), FileView::default()), Caching::Cached);
     }
 
     #[test]

@@ -19,7 +19,7 @@
 //! by then, and another program reads zeros in place of the newer data. The notification zeroes
 //! nothing. But it makes the kernel discard the reply, with any new permissions, and a late one
 //! would undo a local truncation. So these replies get it only for [steady](super::inode_table)
-//! files.
+//! files. Other files that grow are read [directly](super::cache_mode).
 //!
 //! The kernel pads a file's last page with zeros, and a larger size turns them into data. That page
 //! can still be cached while a direct write that has extended the file waits for its reply. So if

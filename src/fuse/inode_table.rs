@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use super::cache_mode::FileView;
 use crate::client::journal::{Journal, JournaledMap, RowKey, tables};
 use crate::env::wait;
 use crate::types::{DataVersion, Ino};
@@ -367,6 +368,13 @@ impl InodeTable {
     pub(super) fn is_steady(&self, attr: &FileAttr) -> bool {
         let is_steady = |hint: &Hint| hint.steady == Some(Permissions::of(attr));
         self.hints.lock().inodes.get(&attr.ino).is_some_and(is_steady)
+    }
+
+    /// `cached` is the size in the metadata cache, which may lack unsaved local writes.
+    pub(super) fn view(&self, node: INodeNo, cached: Option<u64>) -> FileView {
+        let is_unsteady = self.hints.lock().inodes.get(&node).is_none_or(|it| it.steady.is_none());
+        let Some((lowest, highest)) = self.ends(node) else { return FileView::default() };
+        FileView { size: cached.unwrap_or(highest).max(lowest), lowest, is_unsteady }
     }
 
     /// Records the file's version, if known, at a cached open. Returns true if the file had the

@@ -337,7 +337,9 @@ impl Shared {
     /// Records an open file, and returns its handle and caching flags.
     pub(super) fn opened(&self, ino: Ino, handle: Handle, mode: OpenMode, thread: u32) -> Opened {
         self.fs.activity.note_opener(handle, thread);
-        let caching = self.open_files.lock().open(ino, handle, mode);
+        let node = self.nodes.node(ino);
+        let view = self.known.view(node, self.fs.session.cached_attr(ino).map(|attr| attr.size));
+        let caching = self.open_files.lock().open(ino, (handle, mode), view);
         let pages = match caching {
             Caching::Direct => FopenFlags::FOPEN_DIRECT_IO,
             // The file was added to the open files first, so any later change of version drops its
@@ -345,7 +347,7 @@ impl Shared {
             Caching::Cached => {
                 let version = self.fs.settled_version(ino, OpenMode { no_atime: true, ..mode });
                 // A read that must set the access time has to reach this process.
-                let keeps = self.known.pages_are_of(self.nodes.node(ino), version)
+                let keeps = self.known.pages_are_of(node, version)
                     && self.fs.settled_version(ino, mode) == version;
                 if keeps { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() }
             }
