@@ -60,6 +60,7 @@ mod restore;
 mod retention;
 mod scans;
 mod seeded;
+mod sharing;
 mod shutdown;
 mod slow_monitors;
 mod snapshot_readers;
@@ -116,6 +117,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("scans", scans::TESTS),
     ("released", released::TESTS),
     ("races", races::TESTS),
+    ("sharing", sharing::TESTS),
     ("mounting", mounting::TESTS),
     ("locks", locks::TESTS),
     ("failing_reads", failing_reads::TESTS),

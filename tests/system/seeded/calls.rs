@@ -14,7 +14,7 @@ use crate::common::files::Random;
 use crate::common::shadow::{self, Step, path};
 
 /// The ID of the second user, and of that user's group.
-pub(super) const USER: u32 = 1000;
+pub(crate) const USER: u32 = 1000;
 pub(super) const SLOTS: usize = 4;
 const BLOCK: usize = 4096;
 const MODES: [u32; 8] = [0o777, 0o777, 0o755, 0o666, 0o600, 0o4777, 0o6777, 0o1777];
@@ -200,7 +200,7 @@ impl Held {
 }
 
 /// Runs `work` with the file permissions of a user and of the group with the same ID.
-pub(super) fn as_user<T>(id: u32, work: impl FnOnce() -> T) -> T {
+pub(crate) fn as_user<T>(id: u32, work: impl FnOnce() -> T) -> T {
     // SAFETY: both calls take a number, touch no memory, and affect only this thread.
     let change_to = |id| unsafe { (libc::setfsgid(id), libc::setfsuid(id)) };
     change_to(id);

@@ -9,7 +9,7 @@
 //! | A removed directory loses its extended attributes, which permission checks need. | `posix.md` | [`survives_removal`] |
 //! | An O_PATH file that another mount removes needs Linux 6.18, and the same leader. | `compatibility.md` | [`survives_removal`] |
 //! | A call that is in progress during three crashes can fail. | `mount-failures.md` | All calls end between two faults. |
-//! | Calls that race with another mount's can fail, or see old attributes. | `coherence.md` | A tree has one call at a time. |
+//! | Calls that race with another mount's can fail, or see old attributes. | `coherence.md` | A tree has one call at a time, and the `shared` phases avoid those cases. |
 //! | Times come from several clocks. | `posix.md` | They are not compared. |
 
 use super::calls::Held;

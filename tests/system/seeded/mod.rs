@@ -4,15 +4,17 @@
 //! A seed draws a [`plan`], from which [`world`] builds a cluster with two mounts. Four threads
 //! make random [`calls`], each in its own [`tree`] and in a local directory, while [`faults`]
 //! strike. All results must be equal, apart from the manual's [`exceptions`]. A seed repeats its
-//! plan and its calls, but not their timing.
+//! plan and its calls, but not their timing. After each fault, more threads race on a [`shared`]
+//! file.
 //!
 //! Each seed runs in a process with its own namespaces, where a mount can discover only that seed's
 //! cluster.
 
-mod calls;
+pub(crate) mod calls;
 mod exceptions;
 mod faults;
 mod plan;
+pub(crate) mod shared;
 mod story;
 mod tree;
 mod world;

@@ -15,10 +15,12 @@ use rustix::io::Errno;
 use super::calls::{USER, as_user};
 use super::faults::{inject, wait_until_guarded};
 use super::plan::Plan;
+use super::shared::Phase;
 use super::tree::{TREES, Tree, assert_equal};
 use super::world::World;
 use crate::common::cluster::{pids_in, text};
 use crate::common::daemons::{abort_mounts_in, kill_all};
+use crate::common::files::Random;
 use crate::common::programs::{Programs, Rounds, Waits};
 
 /// How long a mount may take to recover from a fault.
@@ -36,7 +38,9 @@ pub(super) fn run(plan: Plan) {
     let holders = start_lock_holders(&world);
     holders.none_is_stuck();
     trees.none_is_stuck();
+    fs::create_dir(world.volume().join("shared")).expect("made");
     rustix::process::umask(umask);
+    let (random, mut shared) = (&mut Random::scrambled(!world.plan.seed), Vec::new());
     trees.work_on(STEPS);
     for &(target, fault) in &world.plan.faults {
         begin(&format!("FAULT {fault:?} of mount {target}"));
@@ -46,12 +50,17 @@ pub(super) fn run(plan: Plan) {
         readers.none_is_stuck();
         trees.work_on(STEPS);
         wait_until_guarded(&world.views[target]);
+        let phase = random.one_of(&Phase::ALL);
+        let name = format!("volume/shared/{}", shared.len());
+        begin(&format!("{phase:?} in {name}"));
+        let content = phase.run(&world.views.each_ref().map(|it| it.subtree.join(&name)), random);
+        shared.push((name, content));
     }
     begin("the final checks");
     trees.finish();
     readers.finish();
     holders.finish();
-    check_files(&world, &begin);
+    check_files(&world, &shared, &begin);
     check_cluster(&world);
 }
 
@@ -150,7 +159,7 @@ fn hold_locks(here: &Path, there: &Path, rounds: Rounds) -> Waits {
 
 /// Gives this thread its own working directory, umask and descriptors. Otherwise each command that
 /// the test starts would close copies of the thread's files, and so wait for a mount that is away.
-fn isolate_thread() {
+pub(super) fn isolate_thread() {
     // SAFETY: the thread has no descriptor yet, and shares none with another thread later. It
     // closes only its own copies, which could be the pipes of a running command.
     unsafe {
@@ -159,7 +168,7 @@ fn isolate_thread() {
     }
 }
 
-fn check_files(world: &World, begin: &impl Fn(&str)) {
+fn check_files(world: &World, shared: &[(String, Vec<u8>)], begin: &impl Fn(&str)) {
     for view in &world.views {
         File::open(view.trees()).and_then(|dir| dir.sync_all()).expect("no change was lost");
     }
@@ -169,7 +178,11 @@ fn check_files(world: &World, begin: &impl Fn(&str)) {
             assert_equal(&trees.join(name), &world.local().join(name));
         }
     };
-    compare(world.fresh_view().trees());
+    let fresh = world.fresh_view();
+    compare(fresh.trees());
+    for (name, content) in shared {
+        assert!(fs::read(fresh.subtree.join(name)).expect("read") == *content, "{name} differs");
+    }
     for (index, view) in world.views.iter().enumerate() {
         compare(view.trees());
         if world.plan.has_mirror(index) {

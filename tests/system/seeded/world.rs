@@ -6,6 +6,7 @@
 //!   /subtree                 the root of a restricted client
 //!   /subtree/volume          the volume with the plan's settings
 //!   /subtree/volume/trees    one directory for each thread
+//!   /subtree/volume/shared   the files on which threads race
 //! ```
 
 use std::fs;

@@ -1,0 +1,105 @@
+//! Tests in which programs on two mounts use one file at the same time.
+
+use std::fs::{self, File, Permissions};
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+use std::thread;
+
+use crate::common::cluster::text;
+use crate::common::daemons::need_resend;
+use crate::common::files::Random;
+use crate::common::mounts::{count, shell, two_mounts};
+use crate::common::runner::tests;
+use crate::posix::calls::Mapping;
+use crate::seeded::calls::{USER, as_user};
+use crate::seeded::shared::Phase;
+
+tests![
+    racing_programs_get_no_errors_and_no_timeouts,
+    a_racing_creation_opens_no_forbidden_file,
+    mapped_writers_of_one_page_cause_a_warning,
+    a_second_read_comes_from_the_page_cache,
+    a_chown_of_a_shared_file_needs_one_request,
+];
+
+fn racing_programs_get_no_errors_and_no_timeouts() {
+    need_resend();
+    let (_cluster, one, two) = two_mounts();
+    make_common_directory(&one);
+    for phase in Phase::ALL {
+        let paths = [&one, &two].map(|mount| mount.join(format!("common/{phase:?}")));
+        let content = phase.run(&paths, &mut Random::new(1));
+        assert!(paths.iter().all(|path| fs::read(path).expect("read") == content), "{phase:?}");
+    }
+}
+
+fn a_racing_creation_opens_no_forbidden_file() {
+    let (_cluster, one, two) = two_mounts();
+    make_common_directory(&one);
+    let open = |mount: &Path, name: usize| {
+        let mut options = File::options();
+        options.write(true).create(true).mode(0o644).open(mount.join(format!("common/{name}")))
+    };
+    for name in 0..50 {
+        let opened = thread::scope(|scope| {
+            let user = scope.spawn(|| as_user(USER, || open(&two, name)));
+            open(&one, name).expect("root may write");
+            user.join().expect("no panic")
+        });
+        match opened {
+            Ok(file) => assert_eq!(file.metadata().expect("open").uid(), USER),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::PermissionDenied),
+        }
+    }
+}
+
+fn mapped_writers_of_one_page_cause_a_warning() {
+    let (cluster, one, two) = two_mounts();
+    let map = |mount: &Path| {
+        let file = File::options().read(true).write(true).open(mount.join("file")).expect("opened");
+        Mapping::of(&file, 100, libc::MAP_SHARED).expect("mapped")
+    };
+    fs::write(one.join("file"), [0; 100]).expect("written");
+    let mappings = [map(&one), map(&two)];
+    for mapping in &mappings {
+        mapping.write(0, b"taking turns is safe");
+        mapping.sync().expect("synced");
+    }
+    assert!(!cluster.mount_log().contains("through mmap"));
+    mappings.iter().for_each(|mapping| drop(mapping.bytes(0, 1)));
+    mappings.iter().zip([0, 50]).for_each(|(mapping, at)| mapping.write(at, b"both are dirty"));
+    mappings.iter().try_for_each(Mapping::sync).expect("synced");
+    let page = text(&cluster.okapifs(&["metrics"]));
+    let mut counts = page.lines().filter(|line| line.starts_with("okapifs_mapped_conflicts_total"));
+    assert!(counts.any(|line| line.ends_with(" 1")), "{page}");
+    assert_eq!(cluster.mount_log().matches("through mmap").count(), 1);
+}
+
+fn a_second_read_comes_from_the_page_cache() {
+    let (cluster, one, two) = two_mounts();
+    fs::write(one.join("file"), Random::new(1).bytes(1 << 20)).expect("written");
+    cluster.sync();
+    fs::read(two.join("file")).expect("read");
+    // An open drops the pages that it may not keep.
+    assert_eq!(shell(&two, "fincore --bytes --noheadings --output RES file").trim(), "1048576");
+}
+
+fn a_chown_of_a_shared_file_needs_one_request() {
+    let (cluster, one, two) = two_mounts();
+    shell(&one, "mkdir tree; for n in $(seq 50); do echo $n > tree/$n; done; chmod u+s tree/1");
+    cluster.sync();
+    for mount in [&two, &one] {
+        shell(mount, "ls -l tree");
+    }
+    let before = count(&one, "monitor_calls ");
+    shell(&one, "chown -R 7:7 tree");
+    let calls = count(&one, "monitor_calls ") - before;
+    assert!(calls <= 70, "{calls} requests");
+    assert_eq!(shell(&two, "stat -c '%a %u' tree/* | uniq"), "644 7\n");
+}
+
+fn make_common_directory(mount: &Path) {
+    fs::create_dir(mount.join("common")).expect("made");
+    fs::set_permissions(mount.join("common"), Permissions::from_mode(0o777)).expect("changed");
+}
