@@ -19,6 +19,7 @@ use super::core::grant::{Grant, Privileges};
 use super::core::layers::{Layers, Source};
 use super::core::page_lease::PageLease;
 use super::core::pin::Pin;
+use super::core::tenure::Tenure;
 use super::core::{BLOCK64, block_start, shared};
 use super::follower::Follower;
 use super::mutex::{Invariants, Mutex, rank};
@@ -51,6 +52,7 @@ pub(crate) struct File {
 #[derive(Debug, Default)]
 pub(crate) struct FileState {
     pub(crate) grant: Grant,
+    pub(crate) tenure: Tenure,
     /// The session that last received the grant. Dirty and frozen data belongs to that session.
     pub(crate) session: SessionId,
     /// The number of running operations that rely on that session's grant.

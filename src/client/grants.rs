@@ -3,7 +3,8 @@
 //! An operation that changes a file holds a [`Use`] of the grant. A recall sets a flag that blocks
 //! new uses, commits all dirty data, waits for the running uses, and releases the grant. None of
 //! this takes [`File::order`], so a recall never waits for a task that is itself waiting for a
-//! grant.
+//! grant. The recall of a contended file first waits for the end of this mount's
+//! [turn](super::core::tenure).
 //!
 //! Pages that were read under the grant stay in the kernel's cache after the release. If the file
 //! is open for reading, the client therefore takes a shared lease first. The monitors then recall
@@ -182,18 +183,40 @@ impl Grants {
         session: SessionId,
     ) {
         state.granted(attr, session);
+        state.tenure.granted = self.session.monotonic();
         self.check_early_recall(file, state);
     }
 
     /// Handles a recall: commits all buffered data and releases the grants of these files.
     pub(crate) fn recall(self: &Arc<Self>, files: Vec<(Ino, Option<Arc<File>>)>) {
         for (ino, file) in files {
-            match file.filter(|file| file.state.lock().grant.recall()) {
-                Some(file) => drop(task::spawn(Arc::clone(self).give_up(file))),
-                None => drop(self.early.lock().insert(ino, self.session.monotonic())),
+            if !file.is_some_and(|file| self.begin_recall(&file, &mut file.state.lock())) {
+                self.early.lock().insert(ino, self.session.monotonic());
             }
         }
         self.flusher.start_flush_all();
+    }
+
+    /// Starts to give up a grant. Returns false if this mount does not hold it.
+    fn begin_recall(self: &Arc<Self>, file: &Arc<File>, state: &mut FileState) -> bool {
+        if !state.grant.is_held() {
+            return false;
+        }
+        let now = self.session.monotonic();
+        let last_use = if state.users > 0 { now } else { state.last_write };
+        let wait = state.tenure.time_left(last_use, now);
+        let (grants, file) = (Arc::clone(self), Arc::clone(file));
+        if wait.is_zero() || state.grant.is_recalled() {
+            state.tenure.surrendered = Some(now);
+            state.grant.recall();
+            task::spawn(grants.give_up(file));
+        } else {
+            task::spawn(async move {
+                tokio::time::sleep(wait).await;
+                grants.begin_recall(&file, &mut file.state.lock());
+            });
+        }
+        true
     }
 
     /// Releases the grants of closed, clean files in batches. Never returns.
@@ -297,9 +320,10 @@ impl Grants {
         let mut early = self.early.lock();
         let now = self.session.monotonic();
         early.retain(|_, since| now < *since + EARLY_RECALL_TIMEOUT);
-        if early.remove(&file.ino).is_some() {
-            state.grant.recall();
-            task::spawn(Arc::clone(self).give_up(Arc::clone(file)));
+        let is_recalled = early.remove(&file.ino).is_some();
+        drop(early);
+        if is_recalled {
+            self.begin_recall(file, state);
         }
     }
 

@@ -86,12 +86,11 @@ impl Grant {
         }
     }
 
-    /// Records that another client is waiting for the grant. Returns true if the grant is held.
-    pub(crate) fn recall(&mut self) -> bool {
+    /// Records that another client is waiting for the grant.
+    pub(crate) fn recall(&mut self) {
         if let Self::Held(holding) = self {
             holding.is_recalled = true;
         }
-        self.is_held()
     }
 
     /// The release is about to be sent.

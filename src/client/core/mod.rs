@@ -8,7 +8,7 @@
 //! * [`metadata_cache`]: attributes, names and listings under shared leases.
 //! * [`unanswered`]: the parts of that cache which a change in flight makes unusable.
 //! * [`grant`]: the states of a file's exclusive grant, with a diagram.
-//! * [`pin`], [`page_lease`], [`failures`]: the other state machines of a file.
+//! * [`pin`], [`page_lease`], [`tenure`], [`failures`]: the other state machines of a file.
 //! * [`contact`], [`replay_plan`], [`losses`]: recovery from a lost session.
 //! * [`change_error`]: the reasons why a change fails.
 //! * [`extent_map`], [`layers`]: the location of a file's bytes.
@@ -43,6 +43,7 @@ pub(crate) mod pin;
 pub(crate) mod repack;
 pub(crate) mod replay_plan;
 pub(crate) mod slots;
+pub(crate) mod tenure;
 pub(crate) mod unanswered;
 
 use std::ops::Range;

@@ -13,6 +13,7 @@ use crate::types::{Errno, Ino};
 stories! { two_mounts_share_a_file:
     a_lease_does_not_open_a_file_that_only_another_mount_keeps,
     a_busy_writer_lets_a_polling_rival_in,
+    two_busy_writers_make_many_writes_in_each_turn,
 }
 
 async fn a_lease_does_not_open_a_file_that_only_another_mount_keeps(client: &Client<'_>) {
@@ -48,4 +49,21 @@ async fn a_busy_writer_lets_a_polling_rival_in(client: &Client<'_>) {
     };
     tokio::join!(poll, write);
     other.fs.release(rival).await;
+}
+
+async fn two_busy_writers_make_many_writes_in_each_turn(client: &Client<'_>) {
+    let (other, (ino, handle)) = (client.other(), client.create().await);
+    let write = async |mount: &Client<'_>, first: u64| {
+        let handle = mount.open(ino).await;
+        for block in first..first + 100 {
+            mount.write(handle, block * 4096, &[1; 4096]).await;
+            sleep(Duration::from_millis(2)).await;
+        }
+        mount.fs.fsync(handle).await.unwrap();
+        mount.fs.release(handle).await;
+    };
+    tokio::join!(write(client, 0), write(&other, 100));
+    client.fs.release(handle).await;
+    assert!(client.stripes(ino).len() <= 30, "{} stripes", client.stripes(ino).len());
+    client.check(ino, &vec![1; 200 * 4096]).await;
 }
