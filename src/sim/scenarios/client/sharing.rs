@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::harness::{Client, READ_WRITE};
+use super::harness::{Client, READ_WRITE, soon, until, waits};
 use super::wal::byte;
 use crate::client::fs::Lock;
 use crate::types::LockMode::Exclusive;
@@ -14,6 +14,7 @@ stories! { two_mounts_share_a_file:
     a_lease_does_not_open_a_file_that_only_another_mount_keeps,
     a_busy_writer_lets_a_polling_rival_in,
     two_busy_writers_make_many_writes_in_each_turn,
+    a_recall_skips_the_page_of_a_waiting_write_but_a_read_does_not,
 }
 
 async fn a_lease_does_not_open_a_file_that_only_another_mount_keeps(client: &Client<'_>) {
@@ -66,4 +67,29 @@ async fn two_busy_writers_make_many_writes_in_each_turn(client: &Client<'_>) {
     client.fs.release(handle).await;
     assert!(client.stripes(ino).len() <= 30, "{} stripes", client.stripes(ino).len());
     client.check(ino, &vec![1; 200 * 4096]).await;
+}
+
+async fn a_recall_skips_the_page_of_a_waiting_write_but_a_read_does_not(client: &Client<'_>) {
+    let (fs, ino) = (&client.fs, client.closed(&[7; 3 * 4096]).await);
+    client.read(client.open(ino).await, 0, 4096).await;
+    let (other, mut kernel) = (client.other(), client.busy_kernel());
+    let invalidate = async {
+        let _blocked = kernel.recv().await.unwrap();
+        let _write = fs.lock_page(ino, 4096..8192);
+        let skipped = kernel.recv().await.unwrap();
+        assert_eq!(skipped.pages.first(), Some(&(4096..8192)));
+        for rest in [8192..u64::MAX, 0..4096] {
+            assert_eq!(kernel.recv().await.unwrap().pages.first(), Some(&rest));
+        }
+        skipped
+    };
+    let (skipped, truncated) = tokio::join!(soon(invalidate), other.truncate(ino, 0));
+    assert_eq!((truncated, fs.page_timeouts()), (Ok(0), 0));
+    until(|| !client.is_held(ino)).await;
+    let attr = fs.getattr(ino).await.unwrap();
+    assert_eq!(fs.tell_attr(&attr), Duration::ZERO);
+    waits(fs.when_skipped_pages_dropped(ino)).await;
+    drop((skipped, kernel));
+    fs.when_skipped_pages_dropped(ino).await;
+    assert!(fs.tell_attr(&attr) > Duration::ZERO);
 }
