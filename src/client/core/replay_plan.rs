@@ -40,7 +40,7 @@ pub(crate) struct Item {
 /// Why a change is not applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Skip {
-    #[error("this mount held a lock at the time, and another machine may have taken it since")]
+    #[error("this mount held a lock at that time or later, and another machine may have taken it")]
     LockTaken,
     #[error("an earlier change was lost, and this one may depend on it")]
     EarlierLoss,
