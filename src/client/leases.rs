@@ -11,6 +11,7 @@
 //! While the monitors are unreachable, leases are suspended rather than lost: every cache lookup
 //! needs a [`SharedTerm`].
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
@@ -97,6 +98,8 @@ pub(crate) struct Leases {
     /// Held while returned leases are being sent.
     pub(super) sending: tokio::sync::Mutex<()>,
     pub(super) recalls: AtomicU64,
+    /// The latest recalls with their times, oldest first.
+    pub(super) recent: Mutex<VecDeque<(Duration, Ino)>>,
     /// How often a recall has stopped waiting for the kernel to drop pages.
     pub(super) page_timeouts: AtomicU64,
     /// The files in which a recall has skipped a page that the kernel may not have dropped yet.

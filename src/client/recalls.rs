@@ -27,6 +27,8 @@ use crate::wire::leases::GiveBack;
 use crate::wire::metadata::{PINS_MAX, Request};
 
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
+/// An inode counts as contended for this long after a recall.
+const CONTENDED_FOR: Duration = Duration::from_secs(2);
 
 impl Leases {
     /// Handles a recall. The returned task, if any, ends when the leases are ready to be returned.
@@ -38,6 +40,12 @@ impl Leases {
         now: Duration,
     ) -> Option<JoinHandle<()>> {
         self.recalls.fetch_add(inos.len() as u64, Ordering::Relaxed);
+        {
+            let mut recent = self.recent.lock();
+            let expired = recent.partition_point(|(at, _)| *at + CONTENDED_FOR <= now);
+            recent.drain(..expired);
+            recent.extend(inos.iter().map(|ino| (now, *ino)));
+        }
         let mut open = Vec::new();
         inos.retain(|ino| {
             let cache = self.cache.lock();
@@ -78,6 +86,13 @@ impl Leases {
             open.iter().for_each(|file| end_invalidation(file));
             None
         }
+    }
+
+    /// Returns true if the lease of this inode was recalled a moment ago.
+    pub(crate) fn is_contended(&self, ino: Ino, now: Duration) -> bool {
+        let recent = self.recent.lock();
+        let mut latest = recent.iter().rev().take_while(|(at, _)| now < *at + CONTENDED_FOR);
+        latest.any(|(_, recalled)| *recalled == ino)
     }
 
     /// Returns all leases as if they were recalled, and waits until the monitors have received

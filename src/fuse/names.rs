@@ -29,6 +29,8 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
         let has_entry = |attr: &Attr| {
             !my.fs.needs_pin(attr)
                 && !my.fs.is_referred(attr.ino)
+                && !my.fs.is_contended(dir)
+                && my.fs.cached_ino(dir, &name) == Some(attr.ino)
                 && my.known.has_name(my.nodes.node(attr.ino), NameKey::of(dir, &name))
         };
         let mut attempts = Attempts::begin();

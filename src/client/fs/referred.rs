@@ -83,6 +83,11 @@ impl Fs {
         }
     }
 
+    /// Returns true if another mount has changed a directory a moment ago, or is about to.
+    pub(crate) fn is_contended(&self, dir: Ino) -> bool {
+        self.session.leases.is_contended(dir, self.session.monotonic())
+    }
+
     /// The inode that has this name, if the cache knows it.
     pub(crate) fn cached_ino(&self, parent: Ino, name: &[u8]) -> Option<Ino> {
         self.session.leases.named(parent, name, &self.session.shared_term()?)

@@ -23,6 +23,8 @@
 //! * While the mount is being replaced, the call would restart on the successor.
 //! * A request that is resent after a crash may have used up the restart.
 //! * So may an earlier reply in the same system call ([`retries`](crate::fuse::retries)).
+//! * While another mount changes the directory, any thread's lookup can drop the name first. The
+//!   second ESTALE would then reach the program.
 //! * The NFS server and other kernel threads would pass the error on.
 //! * So would overlayfs, which acts in the thread of any program. It tries a whiteout whenever it
 //!   is mounted, and until then it removes only its own temporary files.
@@ -150,7 +152,7 @@ impl Shared {
         let is_dropped = self.removals.end(&removal);
         let Some(ino) = self.fs.loses_last_name(*dir, name).await else { return Ok(()) };
         if !is_dropped {
-            if is_retry || !self.removals.restarts(&removal) {
+            if is_retry || self.fs.is_contended(*dir) || !self.removals.restarts(&removal) {
                 return self.fs.keep(ino).await;
             }
             self.removals.begin(removal);

@@ -15,6 +15,7 @@ stories! { two_mounts_share_a_file:
     a_busy_writer_lets_a_polling_rival_in,
     two_busy_writers_make_many_writes_in_each_turn,
     a_recall_skips_the_page_of_a_waiting_write_but_a_read_does_not,
+    a_directory_is_contended_only_just_after_another_mounts_change,
 }
 
 async fn a_lease_does_not_open_a_file_that_only_another_mount_keeps(client: &Client<'_>) {
@@ -92,4 +93,13 @@ async fn a_recall_skips_the_page_of_a_waiting_write_but_a_read_does_not(client: 
     drop((skipped, kernel));
     fs.when_skipped_pages_dropped(ino).await;
     assert!(fs.tell_attr(&attr) > Duration::ZERO);
+}
+
+async fn a_directory_is_contended_only_just_after_another_mounts_change(client: &Client<'_>) {
+    client.closed(b"own").await;
+    assert!(!client.fs.is_contended(Ino::ROOT));
+    client.other().closed(b"foreign").await;
+    assert!(client.fs.is_contended(Ino::ROOT));
+    sleep(Duration::from_secs(2)).await;
+    assert!(!client.fs.is_contended(Ino::ROOT));
 }
