@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::join;
+use tokio::time::sleep;
 
 use super::harness::{Client, content, soon, until};
 use super::tap::{Stage, is_commit};
@@ -26,6 +28,8 @@ stories! { refused_commits_are_repeated_or_reported:
     a_file_is_usable_after_its_last_commit_failed,
     replayed_data_over_the_quota_is_parked,
     replayed_data_that_is_refused_too_often_is_parked,
+    a_replay_keeps_the_original_if_the_quota_refuses_its_copy,
+    a_batch_with_attributes_may_be_longer_than_a_chain,
 }
 
 impl Client<'_> {
@@ -176,4 +180,36 @@ async fn replayed_data_that_is_refused_too_often_is_parked(client: &Client<'_>) 
     client.fs.session.renew().await;
     assert_eq!(join!(client.refuse_commits(TOO_OFTEN), client.fs.fsync(handle)).1, Err(Errno::Io));
     assert_eq!(client.parked(ino), b"accepted");
+}
+
+async fn a_replay_keeps_the_original_if_the_quota_refuses_its_copy(client: &Client<'_>) {
+    let volume = client.volume_with_quota(4096).await;
+    let (_, copy) = client.create_in(volume, "copy").await;
+    let dir = client.make_directory().await;
+    let (original, handle) = client.create_in(dir, "original").await;
+    client.write(handle, 0, b"content").await;
+    client.close(original, handle).await;
+    client.write(copy, 0, b"content").await;
+    sleep(Duration::from_millis(1)).await;
+    client.tap.is_paused.send_replace(true);
+    assert_eq!(soon(client.fs.remove_deferred(dir, b"original", false)).await, Some(original));
+    client.fs.forget(original);
+    client.evict_and(client.use_up_quota(volume, 4096)).await;
+    assert_eq!(client.fs.sync_all().await, Err(Errno::Io));
+    assert_eq!(client.stored(original).map(|attr| attr.nlink), Some(1));
+}
+
+async fn a_batch_with_attributes_may_be_longer_than_a_chain(client: &Client<'_>) {
+    let (mut files, mut stripes) = (Vec::new(), Vec::new());
+    for seq in 101..=103 {
+        let (ino, handle) = client.create().await;
+        stripes.push(client.place(ino, handle, seq).await);
+        client.set_mode(ino, 0o600).await.unwrap();
+        assert_eq!(client.saved(ino).mode, 0o644, "the mode waits for the commit");
+        files.push(ino);
+    }
+    client.commit(stripes).await;
+    for ino in files {
+        assert_eq!((client.saved(ino).size, client.saved(ino).mode), (4096, 0o600));
+    }
 }

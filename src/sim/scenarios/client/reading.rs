@@ -26,6 +26,7 @@ stories! { reads_return_the_written_data:
     a_truncation_is_invisible_until_the_monitors_have_applied_it,
     access_times_are_sent_in_batches,
     an_explicit_atime_overrides_earlier_reads,
+    an_explicit_atime_overrides_a_read_of_unsaved_data,
     an_invalidation_does_not_wait_for_reads_that_wait_for_it,
     emptying_the_cache_waits_for_earlier_invalidations,
     no_block_is_requested_twice_while_all_servers_are_slow,
@@ -142,6 +143,18 @@ async fn an_explicit_atime_overrides_earlier_reads(client: &Client<'_>) {
     let atime = Timestamp { seconds: 1000, nanos: 7 };
     let changes = SetAttr { atime: Some(atime), ..SetAttr::default() };
     assert_eq!(client.fs.setattr(ino, changes).await.unwrap().atime, atime);
+    client.fs.accesses.tell().await;
+    assert_eq!(client.saved(ino).atime, atime);
+}
+
+async fn an_explicit_atime_overrides_a_read_of_unsaved_data(client: &Client<'_>) {
+    let (ino, handle) = client.create().await;
+    client.write(handle, 0, b"content").await;
+    client.read(client.fs.open(ino, WITH_ATIME).await.unwrap(), 0, 100).await;
+    let atime = Timestamp { seconds: 1000, nanos: 7 };
+    let changes = SetAttr { atime: Some(atime), ..SetAttr::default() };
+    assert_eq!(client.fs.setattr(ino, changes).await.unwrap().atime, atime);
+    client.fs.fdatasync(handle).await.unwrap();
     client.fs.accesses.tell().await;
     assert_eq!(client.saved(ino).atime, atime);
 }

@@ -61,16 +61,39 @@ async fn dawdle(seconds: u64) {
 fn a_recovery_keeps_its_guarantees_in_random_clusters() {
     simulate_seeds(0..4, async || {
         let (monitors, servers) = ([1, 3, 3][draw(3) as usize], 3 + draw(3) as u16);
-        let mut cluster =
-            start(Shape { monitors, servers, is_encrypted: draw(4) == 0, ..Shape::SMALL }).await;
-        wait_until_all_vote(&cluster).await;
-        let old = Vec::from_iter(cluster.of_role("monitor").cloned());
-        let spares = Vec::from_iter(
-            (91..91 + SPARES).map(|n| Host::new(&format!("monitor-{n}"), n, &cluster.dir)),
-        );
-        cluster.hosts.extend(spares.iter().cloned());
+        let shape = Shape { monitors, servers, is_encrypted: draw(4) == 0, ..Shape::SMALL };
+        let (cluster, old, spares) = start_with_spares(shape).await;
         story(&cluster, &old, &spares).await;
     });
+}
+
+/// In the recovered state, the version that the write is based on could stand for other content.
+#[test]
+fn unsaved_data_is_not_replayed_after_a_recovery() {
+    simulate_seeds(0..1, async || {
+        let (cluster, old, spares) = start_with_spares(Shape { monitors: 1, ..Shape::SMALL }).await;
+        let files = Files::on(&cluster, 2);
+        files.fill("file", 4096).await;
+        sleep(USUAL_LOSS + Duration::from_secs(10)).await;
+        files.write_at(files.open("file").await.unwrap(), 0, b"unsaved").await.unwrap();
+        let disaster = Fault::new(Kind::PowerCut, &[&old[0].machine.name]);
+        disaster.during(&cluster, async { old[0].begin_outage() }).await;
+        assert!(operator::recover(&cluster, &spares).await);
+        sleep(Duration::from_secs(60)).await;
+        files.assert_filled("file", 4096).await;
+    });
+}
+
+/// Returns the cluster, the machines of its monitors, and spare machines.
+async fn start_with_spares(shape: Shape) -> (Cluster, Vec<Arc<Host>>, Vec<Arc<Host>>) {
+    let mut cluster = start(shape).await;
+    wait_until_all_vote(&cluster).await;
+    let old = Vec::from_iter(cluster.of_role("monitor").cloned());
+    let spares = Vec::from_iter(
+        (91..91 + SPARES).map(|n| Host::new(&format!("monitor-{n}"), n, &cluster.dir)),
+    );
+    cluster.hosts.extend(spares.iter().cloned());
+    (cluster, old, spares)
 }
 
 async fn story(cluster: &Cluster, old: &[Arc<Host>], spares: &[Arc<Host>]) {
