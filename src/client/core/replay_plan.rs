@@ -42,6 +42,8 @@ pub(crate) struct Item {
 pub(crate) enum Skip {
     #[error("this mount held a lock at that time or later, and another machine may have taken it")]
     LockTaken,
+    #[error("data that was written before it is still waiting for servers")]
+    LateData,
     #[error("an earlier change was lost, and this one may depend on it")]
     EarlierLoss,
     #[error("the monitors no longer know whether they applied it")]
@@ -56,6 +58,7 @@ pub(crate) struct Plan {
     /// Changes up to this time were made under a lock that another session may have taken.
     lock_taken_until: Option<Duration>,
     has_lost_op: bool,
+    is_data_late: bool,
     /// When the first deferred operation that the monitors refused was made.
     first_refused_op: Option<Duration>,
     lost_inodes: HashSet<Ino>,
@@ -119,6 +122,11 @@ impl Plan {
         self.lock_taken_until = self.lock_taken_until.max(Some(held_until));
     }
 
+    /// Records whether replayed data is still uncommitted, so that no removal relies on it.
+    pub(crate) fn set_data_late(&mut self, is_late: bool) {
+        self.is_data_late = is_late;
+    }
+
     /// Returns the next changes, which can be replayed concurrently: one change to a name or to
     /// attributes, or the data of several files. They stay in the plan until [`Self::advance`].
     pub(crate) fn next(&self) -> Vec<Item> {
@@ -137,6 +145,9 @@ impl Plan {
         }
         if self.lock_taken_until.is_some_and(|until| *item.made.start() <= until) {
             return Some(Skip::LockTaken);
+        }
+        if self.is_data_late && item.removes_content() {
+            return Some(Skip::LateData);
         }
         let follows_refusal = self.first_refused_op.is_some_and(|made| made <= *item.made.end());
         let may_depend = match &item.change {

@@ -243,9 +243,11 @@ impl Recovery {
     /// Waits for replayed data to be committed, because a quota or a full disk can still refuse it.
     async fn commit(&self, replayed: Vec<(Arc<File>, Item)>, plan: &mut Plan) {
         let files: Vec<Arc<File>> = replayed.iter().map(|(file, _)| Arc::clone(file)).collect();
-        if tokio::time::timeout(COMMIT_TIMEOUT, self.flusher.flush_all(&files)).await.is_err() {
+        let flushed = tokio::time::timeout(COMMIT_TIMEOUT, self.flusher.flush_all(&files)).await;
+        if flushed.is_err() {
             log::warn!("replayed data is still waiting for servers; see `okapifs status`");
         }
+        plan.set_data_late(flushed.is_err());
         for (file, item) in replayed {
             if file.state.lock().has_lost_replay() {
                 plan.lost(&item);

@@ -7,12 +7,13 @@ use std::time::Duration;
 use tokio::join;
 use tokio::time::sleep;
 
-use super::harness::{Client, content, soon, until};
+use super::harness::{Client, SERVERS, content, soon, until};
 use super::tap::{Stage, is_commit};
 use crate::client::fs::{Handle, Place};
 use crate::client::journal::mutations::Reservation;
 use crate::client::write::commit::{self, Ready};
 use crate::client::write::freeze::{StripeBuilder, Which};
+use crate::sim::faults::{Fault, Kind};
 use crate::types::{Errno, Ino, VolumeId};
 use crate::wire::mutations::{Op, RenameMode, Reserve};
 
@@ -28,8 +29,9 @@ stories! { refused_commits_are_repeated_or_reported:
     a_file_is_usable_after_its_last_commit_failed,
     replayed_data_over_the_quota_is_parked,
     replayed_data_that_is_refused_too_often_is_parked,
-    a_replay_keeps_the_original_if_the_quota_refuses_its_copy,
     a_batch_with_attributes_may_be_longer_than_a_chain,
+    a_replay_keeps_the_original_if_the_quota_refuses_its_copy,
+    a_replay_keeps_the_original_while_its_copy_waits_for_servers,
 }
 
 impl Client<'_> {
@@ -182,9 +184,10 @@ async fn replayed_data_that_is_refused_too_often_is_parked(client: &Client<'_>) 
     assert_eq!(client.parked(ino), b"accepted");
 }
 
-async fn a_replay_keeps_the_original_if_the_quota_refuses_its_copy(client: &Client<'_>) {
-    let volume = client.volume_with_quota(4096).await;
-    let (_, copy) = client.create_in(volume, "copy").await;
+/// Copies a file into `target` and removes the original, without saving either change. Returns the
+/// original, and leaves the client's requests paused.
+async fn move_unsaved(client: &Client<'_>, target: Ino) -> Ino {
+    let (_, copy) = client.create_in(target, "copy").await;
     let dir = client.make_directory().await;
     let (original, handle) = client.create_in(dir, "original").await;
     client.write(handle, 0, b"content").await;
@@ -194,9 +197,27 @@ async fn a_replay_keeps_the_original_if_the_quota_refuses_its_copy(client: &Clie
     client.tap.is_paused.send_replace(true);
     assert_eq!(soon(client.fs.remove_deferred(dir, b"original", false)).await, Some(original));
     client.fs.forget(original);
+    original
+}
+
+async fn a_replay_keeps_the_original_if_the_quota_refuses_its_copy(client: &Client<'_>) {
+    let volume = client.volume_with_quota(4096).await;
+    let original = move_unsaved(client, volume).await;
     client.evict_and(client.use_up_quota(volume, 4096)).await;
     assert_eq!(client.fs.sync_all().await, Err(Errno::Io));
     assert_eq!(client.stored(original).map(|attr| attr.nlink), Some(1));
+}
+
+async fn a_replay_keeps_the_original_while_its_copy_waits_for_servers(client: &Client<'_>) {
+    let original = move_unsaved(client, client.other().make_directory().await).await;
+    let outage = async {
+        client.evict().await;
+        sleep(Duration::from_secs(8)).await;
+    };
+    Fault::new(Kind::Pause, &SERVERS).during(client.cluster, outage).await;
+    assert_eq!(client.stored(original).map(|attr| attr.nlink), Some(1));
+    assert_eq!(client.fs.tell_losses(), Err(Errno::Io));
+    client.fs.sync_all().await.unwrap();
 }
 
 async fn a_batch_with_attributes_may_be_longer_than_a_chain(client: &Client<'_>) {
