@@ -122,9 +122,9 @@ impl Plan {
         self.lock_taken_until = self.lock_taken_until.max(Some(held_until));
     }
 
-    /// Records whether replayed data is still uncommitted, so that no removal relies on it.
-    pub(crate) fn set_data_late(&mut self, is_late: bool) {
-        self.is_data_late = is_late;
+    /// Records that replayed data is still uncommitted, so that no removal relies on it.
+    pub(crate) fn note_late_data(&mut self) {
+        self.is_data_late = true;
     }
 
     /// Returns the next changes, which can be replayed concurrently: one change to a name or to

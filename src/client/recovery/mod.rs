@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::mpsc;
+use tokio::time::sleep;
 
 use self::metadata::Retimed;
 use super::core::replay_plan::{Change, Item, Plan, Skip};
@@ -44,6 +45,9 @@ pub(crate) use self::metadata::described;
 /// How long a replay waits for its data to be committed. Servers may be down for hours, and all
 /// changes on the mount wait for the replay.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Before a removal, the replay waits until no data has been committed for this long. Giving up
+/// loses the removal, and with it all the mount's locks.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long changes are still refused after a replay that has lost something. A system call that
 /// was waiting in a lookup needs a moment to arrive with its change.
 const REFUSAL_GRACE: Duration = Duration::from_secs(1);
@@ -182,7 +186,7 @@ impl Recovery {
             None => self.has_lost(),
         };
         if has_lost {
-            tokio::time::sleep(REFUSAL_GRACE).await;
+            sleep(REFUSAL_GRACE).await;
             self.session.journal.note_loss();
         }
         self.session.replayed(session);
@@ -201,7 +205,8 @@ impl Recovery {
         loop {
             let items = plan.next();
             if items.first().is_none_or(Item::removes_content) {
-                self.commit(std::mem::take(&mut uncommitted), plan).await;
+                let removes = items.first().is_some_and(|item| plan.skips(item).is_none());
+                self.commit(session, std::mem::take(&mut uncommitted), removes, plan).await;
             }
             if items.is_empty() || self.session.id() != session {
                 return;
@@ -241,16 +246,39 @@ impl Recovery {
     }
 
     /// Waits for replayed data to be committed, because a quota or a full disk can still refuse it.
-    async fn commit(&self, replayed: Vec<(Arc<File>, Item)>, plan: &mut Plan) {
+    /// `removes` says whether a removal depends on that.
+    async fn commit(
+        &self,
+        session: SessionId,
+        replayed: Vec<(Arc<File>, Item)>,
+        removes: bool,
+        plan: &mut Plan,
+    ) {
         let files: Vec<Arc<File>> = replayed.iter().map(|(file, _)| Arc::clone(file)).collect();
-        let flushed = tokio::time::timeout(COMMIT_TIMEOUT, self.flusher.flush_all(&files)).await;
-        if flushed.is_err() {
-            log::warn!("replayed data is still waiting for servers; see `okapifs status`");
+        let gives_up =
+            async { if removes { self.when_stalled().await } else { sleep(COMMIT_TIMEOUT).await } };
+        tokio::select! {
+            biased;
+            () = self.flusher.flush_all(&files) => {}
+            _ = self.session.when(|contact| contact.session() != session) => {}
+            () = gives_up => {
+                log::warn!("replayed data is still waiting for servers; see `okapifs status`");
+                plan.note_late_data();
+            }
         }
-        plan.set_data_late(flushed.is_err());
         for (file, item) in replayed {
             if file.state.lock().has_lost_replay() {
                 plan.lost(&item);
+            }
+        }
+    }
+
+    async fn when_stalled(&self) {
+        loop {
+            let before = self.flusher.uncommitted();
+            sleep(STALL_TIMEOUT).await;
+            if self.flusher.uncommitted() >= before {
+                return;
             }
         }
     }

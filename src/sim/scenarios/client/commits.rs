@@ -31,6 +31,7 @@ stories! { refused_commits_are_repeated_or_reported:
     replayed_data_that_is_refused_too_often_is_parked,
     a_batch_with_attributes_may_be_longer_than_a_chain,
     a_replay_keeps_the_original_if_the_quota_refuses_its_copy,
+    a_replayed_removal_waits_for_servers_that_return_late,
     a_replay_keeps_the_original_while_its_copy_waits_for_servers,
 }
 
@@ -208,13 +209,26 @@ async fn a_replay_keeps_the_original_if_the_quota_refuses_its_copy(client: &Clie
     assert_eq!(client.stored(original).map(|attr| attr.nlink), Some(1));
 }
 
-async fn a_replay_keeps_the_original_while_its_copy_waits_for_servers(client: &Client<'_>) {
+/// Replays a move while the servers are paused for this long. Returns the original.
+async fn replay_move_without_servers(client: &Client<'_>, seconds: u64) -> Ino {
     let original = move_unsaved(client, client.other().make_directory().await).await;
     let outage = async {
         client.evict().await;
-        sleep(Duration::from_secs(8)).await;
+        sleep(Duration::from_secs(seconds)).await;
     };
     Fault::new(Kind::Pause, &SERVERS).during(client.cluster, outage).await;
+    original
+}
+
+async fn a_replayed_removal_waits_for_servers_that_return_late(client: &Client<'_>) {
+    let original = replay_move_without_servers(client, 8).await;
+    client.fs.session.when_recovered().await;
+    assert_eq!(client.fs.sync_all().await, Ok(()));
+    assert!(client.stored(original).is_none_or(|attr| attr.nlink == 0));
+}
+
+async fn a_replay_keeps_the_original_while_its_copy_waits_for_servers(client: &Client<'_>) {
+    let original = replay_move_without_servers(client, 65).await;
     assert_eq!(client.stored(original).map(|attr| attr.nlink), Some(1));
     assert_eq!(client.fs.tell_losses(), Err(Errno::Io));
     client.fs.sync_all().await.unwrap();
