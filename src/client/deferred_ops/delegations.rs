@@ -485,6 +485,11 @@ impl DeferredOps {
         self.unsaved.len()
     }
 
+    /// Returns when the oldest unsaved operation was made.
+    pub fn oldest(&self) -> Option<Duration> {
+        self.unsaved.front().map(|op| op.taken)
+    }
+
     /// Returns as many of the oldest deferred operations as fit in one request.
     pub fn batch(&self) -> Vec<Unsaved> {
         let mut bytes = 0;

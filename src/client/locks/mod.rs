@@ -393,7 +393,8 @@ impl Locks {
     ) -> Result<(), Errno> {
         let (ino, wants_delegation) = (steps[0].ino, self.wants_delegation(steps));
         let _changing = self.changing.subscribe();
-        self.note_ended(ino, session, &file.own.lock().ended_by(steps));
+        let oldest_op = self.session.deferred.lock().oldest();
+        self.note_ended(ino, session, &file.own.lock().ended_by(steps), oldest_op);
         let decided = self.change_delegated(file, (session, handle), steps, ticket.is_some());
         if let Some(outcome) = decided.await {
             return outcome;

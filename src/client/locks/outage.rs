@@ -63,7 +63,7 @@ impl Locks {
         for (ino, file) in files {
             let mut own = file.own.lock();
             let Some(session) = own.latest_session() else { continue };
-            self.note_ended(ino, session, &own.all());
+            self.note_ended(ino, session, &own.all(), None);
             self.wal.note_lost(ino, &own);
             for handle in std::mem::take(&mut *own).handles() {
                 log::error!(
@@ -77,16 +77,26 @@ impl Locks {
     }
 
     /// Adds locks to the history. Call this before they end, because the process may die then.
-    pub(super) fn note_ended(&self, ino: Ino, session: SessionId, locks: &[PlainLock]) {
+    /// `oldest_op` is when the oldest unsaved deferred operation was made.
+    pub(super) fn note_ended(
+        &self,
+        ino: Ino,
+        session: SessionId,
+        locks: &[PlainLock],
+        oldest_op: Option<Duration>,
+    ) {
         if locks.is_empty() {
             return;
         }
         let (mut history, journal) = (self.history.lock(), &self.session.journal);
         let held = WasHeld { session, until: self.session.monotonic() };
         let oldest_unsaved = || match self.session.recovering_since() {
-            // A replay also needs the locks under which its deferred operations were made.
+            // The replay has taken over the deferred operations.
             Some(_) => Duration::ZERO,
-            None => self.files.oldest_unsaved().map_or(held.until, |made| made.min(held.until)),
+            None => [oldest_op, self.files.oldest_unsaved()]
+                .into_iter()
+                .flatten()
+                .fold(held.until, Ord::min),
         };
         let ended = history.ended(ino, held, locks);
         if ended.is_long() {

@@ -77,7 +77,7 @@ impl UnsavedFiles {
 
     /// The time of a write is recorded only if the write follows a deferred operation.
     pub(crate) fn audit_last_writes(&self, audit: &mut Audit, session: &Session) {
-        let oldest = session.deferred.lock().numbered().next().map(|(_, op)| op.taken);
+        let oldest = session.deferred.lock().oldest();
         for (file, _) in &self.idle {
             let live = file.state.lock().last_write;
             if oldest.is_some_and(|oldest| oldest < live) {

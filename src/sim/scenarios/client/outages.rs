@@ -28,6 +28,7 @@ stories! { a_returning_mount_reclaims_its_locks:
     a_taken_lock_costs_only_the_changes_before_its_release,
     removing_a_lock_file_breaks_only_the_locks_of_other_mounts,
     the_later_of_two_absent_holders_keeps_the_lock,
+    a_long_history_keeps_the_lock_of_a_deferred_operation,
 }
 
 stories! { a_mount_keeps_all_its_locks_or_none:
@@ -259,6 +260,30 @@ async fn a_taken_lock_costs_only_the_changes_before_its_release(client: &Client<
     assert_eq!(client.parked(early.0), b"new");
     client.other().check(early.0, b"old").await;
     client.other().check(late.0, b"new").await;
+}
+
+async fn a_long_history_keeps_the_lock_of_a_deferred_operation(client: &Client<'_>) {
+    let lock = flock(1, Exclusive);
+    // The history is pruned when it reaches 1,024 files.
+    join_all((0..1022).map(|_| async {
+        let handle = client.create().await.1;
+        client.try_lock(handle, lock).await.unwrap();
+        client.unlock(handle, lock).await.unwrap();
+    }))
+    .await;
+    let ((taken, first), (_, second)) = (client.locked(lock).await, client.locked(lock).await);
+    let dir = client.make_directory().await;
+    client.tap.is_paused.send_replace(true);
+    let made = client.make_deferred(dir, "name").await;
+    let exits = async {
+        for handle in [first, second] {
+            client.fs.release(handle).await;
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(Duration::from_secs(1), exits).await.expect("a release does not wait");
+    client.outage(client.take_elsewhere(taken, flock(9, Exclusive))).await;
+    assert_eq!(client.stored(made), None);
 }
 
 async fn removing_a_lock_file_breaks_only_the_locks_of_other_mounts(client: &Client<'_>) {
