@@ -158,6 +158,15 @@ impl HeldRanges {
         parts.map_while(move |(held, mode)| held.shared(range).map(|part| (part, *mode)))
     }
 
+    /// Returns the locked parts that a request would release or downgrade.
+    pub(crate) fn ended_by(
+        &self,
+        range: LockRange,
+        mode: Option<LockMode>,
+    ) -> impl Iterator<Item = (LockRange, LockMode)> {
+        self.within(range).filter(move |(_, held)| mode.is_none_or(|mode| !mode.includes(*held)))
+    }
+
     /// Returns the first lock that prevents another owner from locking `range` in `mode`.
     pub fn against(&self, range: LockRange, mode: LockMode) -> Option<(LockRange, LockMode)> {
         let first = self.0.partition_point(|(held, _)| held.end < range.start);

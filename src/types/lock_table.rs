@@ -114,8 +114,7 @@ impl LockTable {
         let LockRequest { kind, owner, range, mode, .. } = *request;
         let own =
             self.0.iter().find(|it| (it.session, it.owner, it.kind) == (session, owner, kind));
-        let parts = own.into_iter().flat_map(move |holder| holder.ranges.within(range));
-        parts.filter(move |(_, held)| mode.is_none_or(|mode| !mode.includes(*held)))
+        own.into_iter().flat_map(move |holder| holder.ranges.ended_by(range, mode))
     }
 
     /// Removes a session's locks, and returns them.

@@ -191,11 +191,10 @@ impl OwnLocks {
     /// Returns the locks that these requests would release or downgrade.
     pub(crate) fn ended_by(&self, requests: &[LockRequest]) -> Vec<PlainLock> {
         let mut ended = Vec::new();
-        for request in requests.iter().filter(|it| it.mode != Some(LockMode::Exclusive)) {
+        for request in requests {
             let Some(held) = self.held(request) else { continue };
-            let parts = held.ranges.within(request.range);
-            let changed = parts.filter(|(_, mode)| request.mode != Some(*mode));
-            ended.extend(changed.map(|(range, mode)| (request.kind, range, mode)));
+            let parts = held.ranges.ended_by(request.range, request.mode);
+            ended.extend(parts.map(|(range, mode)| (request.kind, range, mode)));
         }
         ended
     }

@@ -411,7 +411,8 @@ impl Locks {
         };
         let mut own = file.own.lock();
         if self.session.id() != session {
-            // The program asks again for a new lock, so that the verdict does not depend on it.
+            // Record only unlocks and downgrades. A new lock is requested again after the verdict,
+            // so losing it costs nothing.
             for (step, reply) in steps.iter().zip(replies) {
                 if reply.is_ok() && own.only_weakens(step) {
                     own.done(step, handle, session);

@@ -1,8 +1,8 @@
 //! Keeps track of the locks between the end of their session and the *verdict*, in which the
 //! [recovery](crate::client::recovery) either keeps or loses them all.
 //!
-//! No lock changes in that time, once the old session's replies have arrived. The recovery never
-//! takes a file's turn, because the turn's holder may be waiting for the verdict.
+//! Once the old session's replies have arrived, programs cannot change a lock until the verdict. The
+//! recovery never takes a file's turn, because the turn's holder may be waiting for the verdict.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +51,7 @@ impl Locks {
         history.since(time).map(|(ino, held, locks)| (ino, held, locks.clone())).collect()
     }
 
-    /// Drops all locks, and makes the handles fail through which they were taken.
+    /// Drops all locks, and fails the handles through which they were taken.
     pub(crate) fn lost(&self) {
         let mut files: Vec<_> =
             self.table.lock().iter().map(|(ino, file)| (*ino, Arc::clone(file))).collect();

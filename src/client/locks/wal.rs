@@ -287,7 +287,7 @@ impl WalGuard {
     }
 
     /// Returns true if [`Self::fail_logs`] would fail this handle.
-    pub(crate) fn would_fail(&self, handle: Handle) -> bool {
+    pub(super) fn would_fail(&self, handle: Handle) -> bool {
         self.files.ino_of(handle).is_some_and(|ino| {
             self.is_marked(ino, WalFile::Log) || self.journals.lock().contains_key(&ino)
         })

@@ -119,7 +119,7 @@ impl Recovery {
     }
 
     /// Borrows the held locks and those that ended at or after `since`. Returns the latest time at
-    /// which this mount held one that is taken.
+    /// which this mount held a lock that is now taken.
     async fn borrow_ranges(&self, session: SessionId, since: Duration) -> Option<Duration> {
         let mut claims = self.held_claims();
         claims.values_mut().flatten().for_each(|(lock, _)| lock.owner = BORROWER);

@@ -192,7 +192,7 @@ impl Recovery {
         self.session.replayed(session);
     }
 
-    /// Returns true if the latest recovery has lost a change or a lock.
+    /// Returns true if the latest recovery has lost a change, or has found a lock taken.
     pub(crate) fn has_lost(&self) -> bool {
         let losses = self.session.losses();
         losses.count() > losses.count_before_recovery()
