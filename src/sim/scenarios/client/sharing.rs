@@ -1,5 +1,6 @@
 //! Scenarios in which two mounts use one file at the same time.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -7,6 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::harness::{Client, READ_WRITE, soon, until, waits};
 use super::wal::byte;
 use crate::client::fs::Lock;
+use crate::sim::faults::{Fault, Kind};
 use crate::types::LockMode::Exclusive;
 use crate::types::{Errno, Ino};
 
@@ -14,6 +16,7 @@ stories! { two_mounts_share_a_file:
     a_lease_does_not_open_a_file_that_only_another_mount_keeps,
     a_busy_writer_lets_a_polling_rival_in,
     two_busy_writers_make_many_writes_in_each_turn,
+    two_busy_writers_let_a_reader_in,
     a_recall_skips_the_page_of_a_waiting_write_but_a_read_does_not,
     a_directory_is_contended_only_just_after_another_mounts_change,
 }
@@ -68,6 +71,33 @@ async fn two_busy_writers_make_many_writes_in_each_turn(client: &Client<'_>) {
     client.fs.release(handle).await;
     assert!(client.stripes(ino).len() <= 30, "{} stripes", client.stripes(ino).len());
     client.check(ino, &vec![1; 200 * 4096]).await;
+}
+
+async fn two_busy_writers_let_a_reader_in(client: &Client<'_>) {
+    let (ino, is_done) = (client.closed(b"log").await, Cell::new(false));
+    let (other, third) = (client.other(), client.successor().await);
+    let write = async |mount: &Client<'_>, offset| {
+        let handle = mount.open(ino).await;
+        while !is_done.get() {
+            mount.write(handle, offset, &[1; 4096]).await;
+            sleep(Duration::from_millis(2)).await;
+        }
+        mount.fs.fsync(handle).await.unwrap();
+        mount.fs.release(handle).await;
+    };
+    let read = async {
+        let handle = client.open(ino).await;
+        for _ in 0..10 {
+            sleep(Duration::from_millis(100)).await;
+            let began = Instant::now();
+            assert_eq!(soon(client.read(handle, 0, 3)).await, b"log");
+            assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
+        }
+        is_done.set(true);
+    };
+    // A release that takes a while gives the next writer time to ask.
+    let race = async { tokio::join!(write(&other, 4096), write(&third, 8192), read) };
+    Fault::new(Kind::SlowFlush(10), &["monitor-1"]).during(client.cluster, race).await;
 }
 
 async fn a_recall_skips_the_page_of_a_waiting_write_but_a_read_does_not(client: &Client<'_>) {

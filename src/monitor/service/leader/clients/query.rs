@@ -7,7 +7,9 @@
 //! exclusive grant again by then.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
+use super::turn::Turn;
 use crate::monitor::namespace::{grants, query};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::{Read, StoreError};
@@ -26,7 +28,7 @@ type Told = (Result<Answer, Errno>, Vec<Ino>, Vec<Ino>);
 
 impl Leadership {
     pub(crate) async fn ask_all(
-        &self,
+        self: &Arc<Self>,
         session: SessionId,
         queries: &[Query],
     ) -> Result<Response, Refusal> {
@@ -43,6 +45,14 @@ impl Leadership {
                 continue;
             }
             let touched = || grants::touched_by_query(&*self.store, query);
+            let turn = match *query {
+                Query::Map { ino, .. }
+                    if grants::holder(&*self.store, ino)?.is_some_and(|it| it != session) =>
+                {
+                    Some(Turn::of_reader(self, session, ino))
+                }
+                _ => None,
+            };
             match query {
                 Query::Lookup { .. }
                 | Query::Attr { .. }
@@ -54,6 +64,9 @@ impl Leadership {
                 _ => self.wait_for_holders(session, touched).await?,
             }
             let (answer, unleased, shared) = self.ask(session, query, budget).await?;
+            if let Some(turn) = turn {
+                turn.linger();
+            }
             answers.push(answer);
             except.extend(unleased);
             common.extend(shared);

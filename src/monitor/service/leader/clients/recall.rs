@@ -176,6 +176,10 @@ impl Leadership {
                 self.wait_for_detached(op).await?;
             }
             self.wait_for_holders(session, touched).await?;
+            if !turn.map_or(Ok(true), Turn::has_come)? {
+                // The fence would deny the lease to a reader that must go first.
+                continue;
+            }
             let mut fence = Fence::new(self, op)?;
             let is_free = self.wait_for_leases(session, &fence.changed, touched).await?;
             if is_free

@@ -1,13 +1,18 @@
 //! A request's turn to get a file's exclusive grant. `state::grant_queues` has the rules.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use crate::env::task;
 use crate::monitor::namespace::grants;
 use crate::monitor::service::leader::state::grant_queues::Place;
 use crate::monitor::service::leader::{Leadership, State};
-use crate::types::SessionId;
+use crate::types::{Ino, SessionId};
 use crate::wire::metadata::Refusal;
 use crate::wire::mutations::Op;
+
+/// How long writers still wait after a reader has been answered.
+const READER_TIME: Duration = Duration::from_millis(5);
 
 /// Keeps a place in the file's queue until it is dropped.
 pub(crate) struct Turn {
@@ -25,6 +30,22 @@ impl Turn {
         Some(Self { leader: Arc::clone(leader), place })
     }
 
+    /// Joins the queue for a read of a file that another session holds.
+    pub(super) fn of_reader(leader: &Arc<Leadership>, session: SessionId, ino: Ino) -> Self {
+        let (now, mut state) = (leader.clock.monotonic(), leader.state.lock());
+        state.sessions.heard(session, now);
+        let place = state.grant_queues.join_as_reader(ino, session);
+        Self { leader: Arc::clone(leader), place }
+    }
+
+    /// Keeps a reader's place a little longer, so that no recall overtakes its reply.
+    pub(super) fn linger(self) {
+        task::spawn(async move {
+            tokio::time::sleep(READER_TIME).await;
+            drop(self);
+        });
+    }
+
     /// Waits until no other request has to go first.
     pub(super) async fn wait(&self) -> Result<(), Refusal> {
         if self.leader.state.lock().grant_queues.left_log(self.place) {
@@ -33,10 +54,15 @@ impl Turn {
         self.leader
             .wait_past(|in_the_way| {
                 *in_the_way = Some(self.place.ino);
-                let may_go = self.may_go(&self.leader.state.lock());
-                Ok((may_go || self.is_repeated()?).then_some(()))
+                Ok(self.has_come()?.then_some(()))
             })
             .await
+    }
+
+    /// Returns true if no other request has to go first.
+    pub(super) fn has_come(&self) -> Result<bool, Refusal> {
+        let may_go = self.may_go(&self.leader.state.lock());
+        Ok(may_go || self.is_repeated()?)
     }
 
     /// Returns true if the request may enter the log now. Other requests then wait for its outcome.

@@ -1,4 +1,4 @@
-//! Queues for exclusive grants, which keep one writer from starving another.
+//! Queues for exclusive grants, which keep writers from starving each other or a reader.
 //!
 //! Suppose that two hosts write to one file. The host that returns the grant wants it back for its
 //! next write, and finds it free, because the other host is still waiting for the first to drop its
@@ -35,7 +35,7 @@ pub(crate) struct Place {
 
 #[derive(Default)]
 struct Queue {
-    /// The oldest request comes first.
+    /// Reads come first, and then the oldest request.
     waiting: VecDeque<Place>,
     in_log: Option<Place>,
 }
@@ -45,6 +45,15 @@ impl GrantQueues {
         self.next += 1;
         let place = Place { ino, session, number: self.next, since: now };
         self.queues.entry(ino).or_default().waiting.push_back(place);
+        place
+    }
+
+    /// Puts a read before all requests, so that it gets its lease when the present holder releases
+    /// the grant. Writers cannot starve, because reads join only while there is a holder.
+    pub(crate) fn join_as_reader(&mut self, ino: Ino, session: SessionId) -> Place {
+        self.next += 1;
+        let place = Place { ino, session, number: self.next, since: Duration::ZERO };
+        self.queues.entry(ino).or_default().waiting.push_front(place);
         place
     }
 
