@@ -47,6 +47,8 @@ pub(crate) struct File {
     /// The number of the last check of `dv`; see [`read::reader`](super::read::reader).
     pub(crate) checked: tokio::sync::Mutex<u64>,
     pub(crate) next_check: AtomicU64,
+    /// The number of the kernel's reads that have started, and the number that have been answered.
+    pub(crate) reads: [AtomicU64; 2],
 }
 
 #[derive(Debug, Default)]
@@ -117,6 +119,7 @@ impl File {
             order: tokio::sync::Mutex::default(),
             checked: tokio::sync::Mutex::default(),
             next_check: AtomicU64::new(1),
+            reads: Default::default(),
         })
     }
 

@@ -157,8 +157,8 @@ impl Leases {
         }
     }
 
-    /// Drops pages without delaying the recall. The file counts as [`Self::skipped`] meanwhile.
-    fn drop_later(&self, ino: Ino, pages: Vec<Range<u64>>) {
+    /// Drops pages without waiting for them. The file counts as [`Self::skipped`] meanwhile.
+    pub(crate) fn drop_later(&self, ino: Ino, pages: Vec<Range<u64>>) {
         if pages.is_empty() {
             return;
         }

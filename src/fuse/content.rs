@@ -146,10 +146,13 @@ pub(super) fn write(
     }
     let data = Bytes::copy_from_slice(data);
     on.change(Kind::Write, by, reply, vec![(write.ino, None)], move |my, reply| async move {
-        let page = locked_page(offset..offset + data.len() as u64, page_bytes());
-        let page = page.filter(|_| !is_direct && !from_mapping);
+        let (range, is_cached) = (offset..offset + data.len() as u64, !is_direct && !from_mapping);
+        let page = locked_page(range.clone(), page_bytes()).filter(|_| is_cached);
         let _locked = page.map(|page| my.fs.lock_page(write.ino, page));
-        let result = my.write(write, data).await;
+        let result = match is_cached {
+            true => my.fs.write_through(write.ino, range, my.write(write, data)).await,
+            false => my.write(write, data).await,
+        };
         if result.is_err() && is_direct {
             my.guard_end(write.ino).await;
         }

@@ -2,15 +2,18 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
+use std::sync::Barrier;
 use std::thread;
+use std::time::Duration;
 
 use crate::common::cluster::text;
 use crate::common::daemons::need_resend;
 use crate::common::files::Random;
 use crate::common::mounts::{count, shell, two_mounts};
 use crate::common::runner::tests;
+use crate::common::wait_until;
 use crate::posix::calls::Mapping;
 use crate::seeded::calls::{USER, as_user};
 use crate::seeded::shared::Phase;
@@ -19,6 +22,7 @@ tests![
     racing_programs_get_no_errors_and_no_timeouts,
     a_racing_creation_opens_no_forbidden_file,
     mapped_writers_of_one_page_cause_a_warning,
+    a_mapping_shows_a_local_write_that_has_waited,
     a_second_read_comes_from_the_page_cache,
     a_chown_of_a_shared_file_needs_one_request,
 ];
@@ -74,6 +78,41 @@ fn mapped_writers_of_one_page_cause_a_warning() {
     let mut counts = page.lines().filter(|line| line.starts_with("okapifs_mapped_conflicts_total"));
     assert!(counts.any(|line| line.ends_with(" 1")), "{page}");
     assert_eq!(cluster.mount_log().matches("through mmap").count(), 1);
+}
+
+fn a_mapping_shows_a_local_write_that_has_waited() {
+    let (_cluster, one, two) = two_mounts();
+    for name in (0..30).map(|round| round.to_string()) {
+        fs::write(one.join(&name), vec![0; 60_000]).expect("written");
+        let start = Barrier::new(2);
+        let write_and_watch = |mount: &Path, at: usize| {
+            let path = mount.join(&name);
+            let writer = File::options().read(true).write(true).open(&path).expect("opened");
+            let reader = File::open(&path).expect("opened");
+            let mapping = Mapping::locked(&reader, 4096).expect("mapped");
+            start.wait();
+            thread::scope(|scope| {
+                let write =
+                    scope.spawn(|| writer.write_all_at(b"new data", at as u64).expect("written"));
+                while !write.is_finished() {
+                    mapping.bytes(0, 1);
+                    thread::sleep(Duration::from_millis(2));
+                }
+            });
+            wait_until("the mapping shows the write", Duration::from_secs(10), || {
+                if mapping.bytes(at, 8) == b"new data" {
+                    Ok(())
+                } else {
+                    Err(format!("in round {name}"))
+                }
+            });
+        };
+        thread::scope(|scope| {
+            scope.spawn(|| write_and_watch(&two, 8));
+            write_and_watch(&one, 0);
+        });
+        assert_eq!(fs::read(two.join(&name)).expect("read")[..16], *b"new datanew data");
+    }
 }
 
 fn a_second_read_comes_from_the_page_cache() {

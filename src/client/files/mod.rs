@@ -67,6 +67,7 @@ pub struct Reading(Arc<OpenFile>);
 impl Reading {
     pub(crate) fn new(open: Arc<OpenFile>) -> Self {
         open.reads[0].fetch_add(1, Ordering::SeqCst);
+        open.file.reads[0].fetch_add(1, Ordering::SeqCst);
         Self(open)
     }
 }
@@ -74,6 +75,7 @@ impl Reading {
 impl Drop for Reading {
     fn drop(&mut self) {
         self.0.reads[1].fetch_add(1, Ordering::SeqCst);
+        self.0.file.reads[1].fetch_add(1, Ordering::SeqCst);
         self.0.file.changed.notify_waiters();
     }
 }

@@ -56,6 +56,25 @@ impl Fs {
         LockedPage { file, page }
     }
 
+    /// Runs a write whose data the kernel has already copied into these pages. While it waits for
+    /// another mount, the kernel may drop them and read them again, without that data. They are then
+    /// dropped once more.
+    pub(crate) async fn write_through<T>(
+        &self,
+        ino: Ino,
+        pages: Range<u64>,
+        write: impl Future<Output = T>,
+    ) -> T {
+        let file = self.files.get(ino);
+        let (had_grant, answered) =
+            (file.state.lock().may_use(), file.reads[1].load(Ordering::SeqCst));
+        let written = write.await;
+        if !had_grant && file.reads[0].load(Ordering::SeqCst) > answered {
+            self.session.leases.drop_later(ino, vec![pages]);
+        }
+        written
+    }
+
     /// Waits until the kernel has dropped the pages of a file that recalls have skipped.
     pub(crate) async fn when_skipped_pages_dropped(&self, ino: Ino) {
         let mut skipped = self.session.leases.skipped.subscribe();
