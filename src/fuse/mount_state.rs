@@ -27,7 +27,7 @@ use super::invalidate::Invalidation;
 use super::metrics;
 use super::moved_dir_table::MovedDirs;
 use super::notify::Notifier;
-use super::privileges::{self, Author, ContentChange, OwnerChange};
+use super::privileges::{self, Author, ContentChange, OwnerChange, SetIdChange};
 use super::reply::{Answer, Delivery, Reply};
 use super::retries::Retries;
 use super::translate::{self, Nodes, Numbers};
@@ -277,9 +277,15 @@ impl Shared {
             self.known.mark_unsteady(self.nodes.node(ino));
         }
         let (content, owner) = (ContentChange(&self.fs, ino, by), OwnerChange(&self.fs, ino, by));
+        let set_id = changes.mode.and_then(|mode| SetIdChange::of(&self.fs, ino, by, mode));
+        let is_file = || self.known.knows_file(self.nodes.node(ino));
         let first: Preparation<'_> = match changes.uid.or(changes.gid) {
-            None => Some(&content),
-            Some(_) if self.known.knows_file(self.nodes.node(ino)) => Some(&owner),
+            None if changes.size.is_some() => Some(&content),
+            None => match &set_id {
+                Some(set_id) if is_file() => Some(set_id),
+                _ => None,
+            },
+            Some(_) if is_file() => Some(&owner),
             Some(_) => owner.run_without_grant().await.map(|()| None)?,
         };
         self.fs.setattr_after(first, ino, changes).await

@@ -20,6 +20,9 @@
 //! privileges in between. The result stays valid while the grant is held, and later writes skip the
 //! check. A change of owner first tries without the grant, and the monitors refuse that if the file
 //! has privileges.
+//!
+//! The kernel checks a chmod against cached attributes. If it sets setuid or setgid, the check is
+//! repeated under the grant, because another host may have changed the owner since.
 
 use fuser::Request;
 use futures::FutureExt;
@@ -39,7 +42,8 @@ const GROUP_EXECUTE: u16 = 0o0010;
 /// The caller that changes a file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Author {
-    /// `None` on a mount with `idmap`.
+    /// Both IDs are `None` on a mount with `idmap`.
+    uid: Option<u32>,
     gid: Option<u32>,
     /// 0 if the thread is not visible to this process.
     thread: u32,
@@ -57,6 +61,7 @@ impl Author {
     /// Any user other than root is assumed to lack CAP_FSETID.
     pub(super) fn by_user(request: &Request) -> Self {
         Self {
+            uid: request.uid(),
             gid: request.gid(),
             thread: request.pid(),
             takes_set_ids: request.uid().map(|uid| uid != 0),
@@ -115,6 +120,41 @@ impl OwnerChange<'_> {
 impl Prepare for OwnerChange<'_> {
     fn run(&self) -> BoxFuture<'_, Result<(), Errno>> {
         take_from_owner(self.0, self.1, self.2).boxed()
+    }
+}
+
+/// Checks that the caller may give a regular file a mode with setuid or setgid.
+pub(super) struct SetIdChange<'a> {
+    fs: &'a Fs,
+    ino: Ino,
+    by: Author,
+    mode: u16,
+}
+
+impl<'a> SetIdChange<'a> {
+    /// Returns `None` if the mode gives no privileges, or if the caller is root or unknown.
+    pub(super) fn of(fs: &'a Fs, ino: Ino, by: Author, mode: u16) -> Option<Self> {
+        (!are_none(mode) && by.uid.is_some_and(|uid| uid != 0)).then_some(Self {
+            fs,
+            ino,
+            by,
+            mode,
+        })
+    }
+
+    async fn check(&self) -> Result<(), Errno> {
+        let (attr, thread) = (self.fs.getattr(self.ino).await?, Thread::of(self.by.thread));
+        let is_privileged = thread.as_ref().is_some_and(|it| it.may_set_ids_of(attr.uid, attr.gid));
+        let may_use_group =
+            self.mode & SETGID == 0 || thread.is_none_or(|it| it.groups.contains(&attr.gid));
+        let is_allowed = is_privileged || self.by.uid == Some(attr.uid) && may_use_group;
+        if is_allowed { Ok(()) } else { Err(Errno::NotPermitted) }
+    }
+}
+
+impl Prepare for SetIdChange<'_> {
+    fn run(&self) -> BoxFuture<'_, Result<(), Errno>> {
+        self.check().boxed()
     }
 }
 

@@ -11,6 +11,8 @@ use crate::env::system::proc;
 const READS_EVERYTHING: u64 = 0b110;
 /// CAP_DAC_OVERRIDE.
 const WRITES_EVERYTHING: u64 = 0b010;
+/// CAP_FOWNER and CAP_FSETID.
+const SETS_IDS: u64 = 0b1_1000;
 
 /// The IDs with which a thread accesses files.
 #[derive(PartialEq, Eq, Debug)]
@@ -52,6 +54,18 @@ impl Thread {
         self.has_any(WRITES_EVERYTHING)
     }
 
+    /// Returns true if it has a capability for the mode of a file with this owner and group. Root in
+    /// a container has that for the IDs of its user namespace.
+    pub(super) fn may_set_ids_of(&self, uid: u32, gid: u32) -> bool {
+        let is_mapped = |name, id| {
+            fs::read_to_string(proc::dir(self.id).join(name)).is_ok_and(|map| maps_to(&map, id))
+        };
+        self.has_any(SETS_IDS)
+            || self.capabilities & SETS_IDS != 0
+                && is_mapped("uid_map", uid)
+                && is_mapped("gid_map", gid)
+    }
+
     /// Any user can have capabilities in a user namespace of their own, so those do not count.
     fn has_any(&self, capabilities: u64) -> bool {
         let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/user")).ok();
@@ -60,9 +74,24 @@ impl Thread {
     }
 }
 
+/// Returns true if another user namespace's `uid_map` or `gid_map` contains this ID of ours.
+fn maps_to(map: &str, id: u32) -> bool {
+    map.lines().any(|line| {
+        let numbers = Vec::from_iter(line.split_whitespace().flat_map(str::parse::<u64>));
+        matches!(numbers[..], [_, first, count] if (first..first + count).contains(&id.into()))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_user_namespace_has_only_the_ids_that_it_maps() {
+        let map = "         0       1000          1\n         1     100000      65536\n";
+        let mapped = [0, 1000, 1001, 165_535, 165_536].map(|id| maps_to(map, id));
+        assert_eq!(mapped, [false, true, false, true, false]);
+    }
 
     #[test]
     fn a_thread_has_its_filesystem_ids_unless_it_is_the_kernels() {

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::Path;
 use std::sync::Barrier;
 use std::thread;
@@ -25,6 +25,7 @@ tests![
     a_mapping_shows_a_local_write_that_has_waited,
     a_second_read_comes_from_the_page_cache,
     a_chown_of_a_shared_file_needs_one_request,
+    a_chmod_that_races_with_a_chown_leaves_no_setuid_bit,
 ];
 
 fn racing_programs_get_no_errors_and_no_timeouts() {
@@ -136,6 +137,30 @@ fn a_chown_of_a_shared_file_needs_one_request() {
     let calls = count(&one, "monitor_calls ") - before;
     assert!(calls <= 70, "{calls} requests");
     assert_eq!(shell(&two, "stat -c '%a %u' tree/* | uniq"), "644 7\n");
+}
+
+fn a_chmod_that_races_with_a_chown_leaves_no_setuid_bit() {
+    let (_cluster, one, two) = two_mounts();
+    let set_ids =
+        |path: &Path| as_user(USER, || fs::set_permissions(path, Permissions::from_mode(0o6755)));
+    let mode = |path: &Path| fs::metadata(path).expect("it exists").mode() & 0o7777;
+    for round in 0..30 {
+        let paths = [&one, &two].map(|mount| mount.join(round.to_string()));
+        fs::write(&paths[0], "program").expect("written");
+        chown(&paths[0], Some(USER), Some(USER)).expect("changed");
+        if round == 0 {
+            set_ids(&paths[0]).expect("the owner may");
+            assert_eq!(mode(&paths[1]), 0o6755);
+        }
+        assert_eq!(mode(&paths[1]), mode(&paths[0]));
+        thread::scope(|scope| {
+            scope.spawn(|| chown(&paths[1], Some(0), Some(0)).expect("changed"));
+            if let Err(error) = set_ids(&paths[0]) {
+                assert_eq!(error.kind(), ErrorKind::PermissionDenied);
+            }
+        });
+        assert_eq!(mode(&paths[1]) & 0o6000, 0, "round {round}");
+    }
 }
 
 fn make_common_directory(mount: &Path) {

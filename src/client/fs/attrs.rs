@@ -110,8 +110,8 @@ impl Fs {
     }
 
     /// Like [`Self::setattr`], but runs `first` under the same grant as a change of a regular
-    /// file's size, owner or group. It may be skipped if the file has neither setuid, setgid nor
-    /// capabilities at the moment of the change.
+    /// file's size, owner, group or mode. A change of owner or group may skip it if the file has
+    /// neither setuid, setgid nor capabilities at that moment.
     pub(crate) async fn setattr_after(
         &self,
         first: Preparation<'_>,
@@ -126,7 +126,7 @@ impl Fs {
         let SetAttr { mode, uid, gid, atime, mtime, size: _ } = changes;
         let changes = AttrChanges { mode, uid, gid, atime, mtime };
         if changes != AttrChanges::default() {
-            let first = first.filter(|_| uid.or(gid).is_some());
+            let first = first.filter(|_| uid.or(gid).is_some() || attr.is_none());
             attr = Some(match self.change_attrs(first, ino, changes).await {
                 Err(Errno::Stale) => {
                     self.last_of(ino).await.ok_or(Errno::Stale)?;
@@ -344,7 +344,7 @@ impl Fs {
             if first.is_none() || self.session.changed_earlier(Step::Inode).is_some() {
                 return change.await;
             }
-            if self.session.has_level(SET_OWNER_LEVEL) {
+            if changes.uid.or(changes.gid).is_some() && self.session.has_level(SET_OWNER_LEVEL) {
                 match self.change_inode_in(session, ino, &Op::SetOwner { ino, changes }).await {
                     Err(Errno::Busy) => {
                         sometimes!("a chown meets a file with privileges");
