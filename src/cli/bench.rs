@@ -22,6 +22,7 @@ use crate::codec::buffers::Buffer;
 use crate::codec::galois::has_vectors;
 use crate::crypto::Cipher;
 use crate::env::system::beneath::{Dir, by_descriptor};
+use crate::env::system::mount_sync::sync_mount;
 use crate::host::config::find;
 use crate::host::text::{print, size};
 use crate::tools::admin::forecast::{Forecast, Work};
@@ -192,9 +193,14 @@ impl Bench {
         Ok(took)
     }
 
-    /// On OkapiFS, syncing a directory flushes everything; elsewhere it costs little.
+    /// Saves everything on OkapiFS. Elsewhere it syncs only the directory, which costs little.
     fn sync(&self) -> anyhow::Result<()> {
-        Ok(self.dir.file("", OFlags::DIRECTORY)?.sync_all()?)
+        let dir = self.dir.file("", OFlags::DIRECTORY)?;
+        match showing::volume_of(&self.dir)? {
+            Some(_) => sync_mount(&dir)?,
+            None => dir.sync_all()?,
+        }
+        Ok(())
     }
 
     fn write_big(&self) -> anyhow::Result<()> {

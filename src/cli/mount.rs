@@ -19,6 +19,7 @@ pub(super) const EXIT_FAILURE: u8 = 32;
 /// /etc/okapifs), ro, bg (keep trying in the background if the cluster is unreachable), nosuid,
 /// nodev, noexec, noatime, nonempty, sync_on_close (closing a file waits until it is durable),
 /// dirsync (changes of names and attributes wait until they are durable), sync (writes do too),
+/// fsync_dir=names (an fsync of a directory does not wait for the data of files),
 /// inode32 (for 32-bit programs), idmap (allow idmapped mounts, for containers),
 /// map_acls (apply the client's --uid-map to the entries of ACLs too),
 /// nowalguard (unsafe: open SQLite databases in WAL mode that another mount is using),

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
+use crate::env::system::mount_sync::sync_mount;
 use crate::fuse;
 use crate::host::text::print;
 use crate::node::mount::flush_status::{FlushWaiter, Occasion};
@@ -83,7 +84,7 @@ fn sync(mountpoint: &Path) -> anyhow::Result<()> {
     let path = mountpoint.to_owned();
     // Use a separate thread, because the kernel may block the call for as long as this process
     // lives.
-    let syncing = move || sender.send(File::open(path).and_then(|dir| dir.sync_all()));
+    let syncing = move || sender.send(File::open(path).and_then(|dir| sync_mount(&dir)));
     thread::Builder::new().spawn(syncing).context("cannot start a thread to sync it")?;
     if !matches!(done.recv_timeout(SYNC_TIMEOUT), Ok(Ok(()))) {
         print::note(format_args!(

@@ -50,6 +50,8 @@ pub(crate) struct View {
     pub(crate) snapdir: Snapdir,
     /// Whether changes of names and attributes are durable when their calls return.
     pub(crate) dirsync: bool,
+    /// Whether a directory's fsync leaves the data of files unsaved (`fsync_dir=names`).
+    pub(crate) fsyncs_only_names: bool,
     /// Whether programs may open a SQLite database in WAL mode while another mount uses it.
     pub(crate) no_wal_guard: bool,
     /// Whether the client's ID map also applies to the entries of ACLs.

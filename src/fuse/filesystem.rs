@@ -35,7 +35,7 @@ use super::translate::{self, caller, file_type, permissions};
 use super::{content, feed, listings, names};
 use crate::client::fs::{Handle, NewInode, SetAttr};
 use crate::client::journal::requests::RESENT;
-use crate::env::system::mount_sync::is_sync_and_report;
+use crate::env::system::mount_sync::SyncIoctl;
 use crate::types::{self, Errno, FileKind, LockKind, LockRange};
 use crate::wire::feed::{ATTRIBUTE, TOUCH_ATTRIBUTE};
 
@@ -522,10 +522,10 @@ impl Filesystem for Adapter {
         reply.ok();
     }
 
-    /// Makes everything that this mount has buffered durable, as docs/mounting.md promises for
-    /// fsync of any directory. fsync(2) does not report earlier losses elsewhere on the mount,
-    /// because they do not concern the calling program. fdatasync(2) fails once for them, because
-    /// `okapifs sync` of version 0.3.0 relies on that.
+    /// Makes everything that this mount has buffered durable, unless it has `fsync_dir=names`.
+    /// fsync(2) does not report earlier losses elsewhere on the mount, because they do not concern
+    /// the calling program. fdatasync(2) fails once for them, because `okapifs sync` of version
+    /// 0.3.0 relies on that.
     fn fsyncdir(
         &self,
         by: &Request,
@@ -677,7 +677,7 @@ impl Filesystem for Adapter {
         locks::set(self, by, (node, handle), (lock, mode), wait, reply);
     }
 
-    /// Serves `okapifs sync`. Other ioctls fail with ENOTTY, because no file here is a device.
+    /// Serves our own commands. Other ioctls fail with ENOTTY, because no file here is a device.
     fn ioctl(
         &self,
         by: &Request,
@@ -689,13 +689,17 @@ impl Filesystem for Adapter {
         _room: u32,
         reply: ReplyIoctl,
     ) {
-        if !is_sync_and_report(command) {
+        let Some(ioctl) = SyncIoctl::of(command) else {
             self.mine.fs.journal().note_request(by.request_id().0);
             return reply.error(fuser::Errno::ENOTTY);
-        }
+        };
         self.begin(Kind::Sync.on(self.ino(node)), by, reply, move |my, reply| async move {
             let question = reply.question();
-            answer!(reply, my.fs.sync_and_report(|| !question.is_abandoned()).await, |()| {
+            let synced = match ioctl {
+                SyncIoctl::KeepLosses => my.fs.sync_all().await,
+                SyncIoctl::ReportLosses => my.fs.sync_and_report(|| !question.is_abandoned()).await,
+            };
+            answer!(reply, synced, |()| {
                 reply.send(|reply| reply.ioctl(0, &[]));
             });
         });

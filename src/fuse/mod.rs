@@ -62,9 +62,9 @@
 //! # Deliberate omissions
 //!
 //! The adapter leaves permission checks to the kernel (`default_permissions` and POSIX ACLs), apart
-//! from those in `reader` and `racing_create`. It does not implement poll, and its only ioctl serves
-//! `okapifs sync`. The kernel handles locks on directories itself and sends no request for them, so
-//! they apply to this host only.
+//! from those in `reader` and `racing_create`. It does not implement poll, and its only ioctls
+//! serve our own commands. The kernel handles locks on directories itself and sends no request for
+//! them, so they apply to this host only.
 
 mod adapter;
 mod answer;

@@ -13,10 +13,11 @@ use crate::types::{ClientPolicy, IdRange};
 pub(super) const HOME: &str = "home";
 /// A mount gets each of these options one time in this many. Those that turn deferred operations
 /// off are rare.
-const OPTIONS: [(&str, u64); 7] = [
+const OPTIONS: [(&str, u64); 8] = [
     ("dirsync", 8),
     ("sync", 24),
     ("sync_on_close", 8),
+    ("fsync_dir=names", 3),
     ("noatime", 4),
     ("memory=128M", 4),
     ("snapdir=.old", 4),

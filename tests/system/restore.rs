@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::common::cluster::{Cluster, text};
+use crate::common::daemons::Mount;
 use crate::common::mounts::{shell, shell_as};
 use crate::common::runner::tests;
 use crate::common::tools::need;
@@ -21,6 +22,7 @@ tests![
     a_failure_stops_nothing_else_and_is_listed,
     nested_volumes_are_included_or_reported,
     a_restore_that_fits_works_under_a_full_quota,
+    sync_and_restore_save_data_despite_fsync_dir_names: Quick,
 ];
 
 const ALICE: u32 = 1501;
@@ -298,4 +300,22 @@ fn assert_advice_fits_the_history(mnt: &Path) {
         run(0, mnt, "okapifs snapshot create S 'no past'"),
         "created snapshot S of no past\n"
     );
+}
+
+fn sync_and_restore_save_data_despite_fsync_dir_names() {
+    let (mut cluster, mnt) = cluster();
+    cluster.without_history();
+    let mut at = cluster.mount_root_with("fsync_dir=names");
+    let mut crash_after = |line: &str| {
+        let mount = Mount::of(&cluster, &at);
+        run(0, &at, line);
+        mount.kill_both();
+        shell(cluster.scratch(), &format!("umount -l {}", at.display()));
+        // The next mount ends the dead one's session, so that no read waits for its timeout.
+        at = cluster.mount_root_with("fsync_dir=names");
+        assert_eq!(run(0, &at, "cat d/a d/b"), "good\ngood\n", "after {line}");
+    };
+    crash_after("mkdir d; echo good | tee d/a d/b; okapifs sync .");
+    run(0, &mnt, "okapifs snapshot create S .; rm -r d; okapifs sync .");
+    crash_after("okapifs restore d --snapshot S");
 }

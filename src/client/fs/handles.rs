@@ -276,16 +276,31 @@ impl Fs {
         let before: Vec<u64> = files.iter().map(failures).collect();
         let losses = self.session.losses().count();
         self.flusher.flush_all(&files).await;
+        self.save_all_deferred(losses).await?;
+        let failed = files.iter().zip(before).any(|(file, before)| failures(file) > before);
+        if failed { Err(Errno::Io) } else { Ok(()) }
+    }
+
+    /// Waits for all deferred operations, and for a replay that may lose some of them. Fails if the
+    /// mount then has more than this number of `losses`.
+    async fn save_all_deferred(&self, losses: u64) -> Result<(), Errno> {
         self.session.deferred.save(DeferredOps::last).await;
         self.session.when(|contact| !contact.is_recovering()).await;
-        let failed = files.iter().zip(before).any(|(file, before)| failures(file) > before);
-        if failed || self.session.losses().count() > losses { Err(Errno::Io) } else { Ok(()) }
+        if self.session.losses().count() > losses { Err(Errno::Io) } else { Ok(()) }
     }
 
     /// [`Self::sync_all`], which also fails once if a replay has lost a name in that directory, or
     /// anything that no call has reported yet. It always fails on a revoked mount.
+    ///
+    /// With the mount option `fsync_dir=names`, it saves only the deferred operations.
     pub async fn sync_directory(&self, dir: Ino) -> Result<(), Errno> {
-        let synced = self.sync_all().await;
+        let synced = if self.started().view.fsyncs_only_names {
+            drop(self.session.requests.wait_for_turn().await);
+            let losses = self.session.losses().count();
+            self.save_all_deferred(losses).await
+        } else {
+            self.sync_all().await
+        };
         if self.session.is_revoked() {
             return Err(Errno::Io);
         }

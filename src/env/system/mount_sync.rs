@@ -1,7 +1,9 @@
 //! Makes an OkapiFS mount save its changes, and asks it whether any were lost.
 //!
-//! A sync of a directory fails only once after a loss, and a program that ignores the result may
-//! get that failure. So the mount also keeps each loss for an ioctl that no other program sends.
+//! A sync of a directory is not enough. With `fsync_dir=names`, it saves no data. It also fails
+//! only once after a loss, and a program that ignores the result may get that failure. So our
+//! commands also send an ioctl that no other program sends. A daemon of version 0.3.0 or older has
+//! no ioctls, but its sync of a directory always saves everything.
 
 use std::fs::File;
 use std::io;
@@ -9,22 +11,51 @@ use std::io;
 use rustix::io::Errno;
 use rustix::ioctl::{NoArg, Opcode, ioctl, opcode};
 
-/// The ioctl's type and number, which must not change. It has no argument.
+/// The ioctls' types and numbers must not change. They have no argument.
 const SYNC_AND_REPORT: Opcode = opcode::none(b'O', 0xa1);
+const SYNC: Opcode = opcode::none(b'O', 0xa2);
 
-/// Returns true if the kernel has passed on the ioctl that [`sync_and_report`] sends.
-pub(crate) fn is_sync_and_report(command: u32) -> bool {
-    command as Opcode == SYNC_AND_REPORT
+/// The ioctls of a mount. Both save all of its changes.
+#[derive(Clone, Copy)]
+pub(crate) enum SyncIoctl {
+    /// Sent by [`sync_mount`].
+    KeepLosses,
+    /// Sent by [`sync_and_report`].
+    ReportLosses,
+}
+
+impl SyncIoctl {
+    /// Decodes a command that the kernel has passed on.
+    pub(crate) fn of(command: u32) -> Option<Self> {
+        match command as Opcode {
+            SYNC => Some(Self::KeepLosses),
+            SYNC_AND_REPORT => Some(Self::ReportLosses),
+            _ => None,
+        }
+    }
+}
+
+/// Saves all changes on the mount of `dir`. Fails if any are lost meanwhile, or if an fsync of
+/// `dir` fails. The mount still keeps every loss for [`sync_and_report`].
+pub(crate) fn sync_mount(dir: &File) -> io::Result<()> {
+    // The ioctl comes first, because it would miss a write that fails during the fsync.
+    let saved = send::<SYNC>(dir);
+    saved.and(dir.sync_all())
 }
 
 /// Saves all changes on the mount of `dir`. Fails if any were lost without a program being told.
 /// The mount then forgets those losses, so the caller must show the error.
 pub(crate) fn sync_and_report(dir: &File) -> io::Result<()> {
+    // An older daemon reports its losses only to the fdatasync.
     let synced = dir.sync_data();
+    synced.and(send::<SYNC_AND_REPORT>(dir))
+}
+
+/// Sends one of the ioctls. Succeeds if the daemon is too old to know it.
+fn send<const OPCODE: Opcode>(dir: &File) -> io::Result<()> {
     // SAFETY: the request has no argument, so the kernel touches no memory of ours.
-    match unsafe { ioctl(dir, NoArg::<SYNC_AND_REPORT>::new()) } {
-        // A daemon of version 0.3.0 or older reports its losses only to the fdatasync.
-        Ok(()) | Err(Errno::NOTTY) => synced,
-        Err(errno) => synced.and(Err(errno.into())),
+    match unsafe { ioctl(dir, NoArg::<OPCODE>::new()) } {
+        Ok(()) | Err(Errno::NOTTY) => Ok(()),
+        Err(errno) => Err(errno.into()),
     }
 }

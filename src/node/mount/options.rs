@@ -130,6 +130,7 @@ pub(crate) const TABLE: &[(&str, Enforcer, Syntax)] = &[
     ("dirsync", Client, Flag),
     // OkapiFS's own options.
     ("sync_on_close", Client, Switch(|to| to.sync_on_close = true)),
+    ("fsync_dir", Client, Checked(Options::set_fsync_dir)),
     ("inode32", Client, Switch(|to| to.inode32 = true)),
     ("map_acls", Client, Switch(|to| to.view.maps_acls = true)),
     ("nowalguard", Client, Switch(|to| to.view.no_wal_guard = true)),
@@ -270,6 +271,15 @@ impl Options {
         Ok(())
     }
 
+    fn set_fsync_dir(&mut self, value: &str) -> anyhow::Result<()> {
+        self.view.fsyncs_only_names = match value.trim_matches('"') {
+            "all" => false,
+            "names" => true,
+            _ => bail!("write fsync_dir=all or fsync_dir=names"),
+        };
+        Ok(())
+    }
+
     fn set_snapshot(&mut self, name: &str) -> anyhow::Result<()> {
         self.view.snapshot = Some(file_name("snapshot", name)?);
         Ok(())
@@ -382,6 +392,7 @@ mod tests {
         for (name, enforcer, syntax) in TABLE {
             let value = match syntax {
                 _ if *name == "hold" => "=1:2:3:node",
+                _ if *name == "fsync_dir" => "=names",
                 Value(_) | Checked(_) => "=1G",
                 _ => "",
             };
@@ -402,6 +413,17 @@ mod tests {
         for (text, advice) in [("memory=512", "at least 128"), ("memory", "not a size")] {
             let error = parse(text).unwrap_err().to_string();
             assert!(error.contains(advice), "{error}");
+        }
+    }
+
+    #[test]
+    fn fsync_dir_is_all_or_names() {
+        let parse = |text: &str| Options::parse(&[text.to_owned()], true);
+        assert!(parse("fsync_dir=names").unwrap().view.fsyncs_only_names);
+        assert_eq!(parse("fsync_dir=names,fsync_dir=all").unwrap(), Options::default());
+        for text in ["fsync_dir", "fsync_dir=", "fsync_dir=name"] {
+            let error = parse(text).unwrap_err().to_string();
+            assert!(error.contains("fsync_dir=names"), "{error}");
         }
     }
 

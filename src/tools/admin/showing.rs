@@ -7,6 +7,7 @@ use anyhow::Context;
 use rustix::io::Errno;
 
 use crate::env::system::beneath::{Dir, PathError, if_there};
+use crate::env::system::mount_sync::sync_mount;
 use crate::tools::restore::{self, Place};
 use crate::types::VolumeId;
 
@@ -40,7 +41,7 @@ impl Showing {
             format!("{} is not on an OkapiFS mount: name a path on one", path.display())
         })?;
         // A removal that is still in the mount's memory would cause one more snapshot.
-        File::open(&nearest).and_then(|dir| dir.sync_data()).with_context(|| {
+        File::open(&nearest).and_then(|dir| sync_mount(&dir)).with_context(|| {
             format!("recent changes in {} are not saved; run the command again", nearest.display())
         })?;
         Ok(Self { path, nearest, volumes })

@@ -20,6 +20,7 @@ use super::tree::{Source, Tree};
 use super::versions::{before_last_burst, versions};
 use super::{Error, Watcher};
 use crate::env::system::beneath::{Dir, if_there};
+use crate::env::system::mount_sync::sync_mount;
 
 /// `rm -r` may have been half done when a snapshot was made. So a removed directory is completed
 /// from earlier snapshots, until going back by this period finds no more files.
@@ -393,9 +394,8 @@ impl TreeJob {
                 self.plan.volumes.iter().filter(|it| opened.iter().any(|dir| it.starts_with(dir)));
             self.plan.failures.extend(unplanned.map(|volume| (volume.clone(), why.to_owned())));
         }
-        // A sync of any directory makes everything on the mount durable.
         if let Some(dir) = if_shown(self.base.dir.file("", OFlags::DIRECTORY))? {
-            dir.sync_all().map_err(self.base.dir.error(""))?;
+            sync_mount(&dir).map_err(self.base.dir.error(""))?;
         }
         Ok(tally)
     }

@@ -81,7 +81,9 @@ impl<'a> Client<'a> {
         story: impl AsyncFnOnce(&Self),
     ) {
         let (process, tap) = (Process::new(&Machine::new(node, HOME)), Arc::new(Tap::default()));
-        let (config, view) = (cluster.host(host).client_config("/mnt").unwrap(), View::default());
+        let config = cluster.host(host).client_config("/mnt").unwrap();
+        let setup = cluster.host(host).state.lock().setup.clone();
+        let view = setup.unwrap_or_default().options().view;
         let fs = process
             .run(Fs::connect_through(config, &view, MemoryBudget::default(), |link| tap.wrap(link)))
             .await;

@@ -22,6 +22,7 @@ mod attrs;
 mod chains;
 mod commits;
 mod deferral;
+mod fsync_dir;
 mod handover;
 mod harness;
 mod janitor;
