@@ -211,6 +211,21 @@ fn deleting_a_rebuilt_shard_removes_its_copy_in_quarantine() {
 }
 
 #[test]
+fn a_deleted_shard_does_not_return_to_the_quarantine_after_a_power_cut() {
+    let (disk, store) = empty_store();
+    put_all(&store, [1], LARGE);
+    // An earlier scan has moved the file, but could not sync the directories.
+    disk.rename(&files::path_of(id(1)), &files::quarantined_path_of(id(1))).unwrap();
+    let store = open(&disk);
+    assert_eq!((listed(&store), store.delete(&[id(1)])), (vec![1], vec![id(1)]));
+    for seed in 0..8 {
+        let crashed = disk.copy();
+        crashed.crash(seed);
+        assert_eq!(open(&crashed).count(), 0, "seed {seed}");
+    }
+}
+
+#[test]
 fn retries_find_all_shards_that_the_scan_could_not_read() {
     let spoilers: [fn(&SimDisk); 6] = [
         |disk| disk.break_dir(PACKS, libc::EIO),

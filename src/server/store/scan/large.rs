@@ -39,6 +39,8 @@ pub(super) fn take_back(store: &Store, id: ShardId) -> io::Result<()> {
         opened => return opened.map(|_| store.add_stray(id, Stray::Quarantine)),
     }
     if examine(store, &aside, id)?.is_ok() {
+        // The move into the quarantine may not be durable yet, and must not reach the disk second.
+        store.disk.sync_dir(QUARANTINE)?;
         store.disk.rename(&aside, &path)?;
         log::info!("{aside} is whole: it is {path} again");
     }
