@@ -150,6 +150,8 @@ def delay(bench: Bench) -> None:
     film = bench.here / "distant-film"
     program = bench.lab.compile("delay", library="libnetfilter_queue")
     with bench.lab.network.delayed(bench.desktop, 20, program):
+        # TCP would remember the short round trip of the old connections for ten seconds.
+        bench.drop_caches()
         bench.stored_rate("with 20 ms of delay: write a film, MiB/s", lambda: write(film, 256))
         bench.cold_rate("with 20 ms of delay: read it, MiB/s", lambda: read(film))
 
