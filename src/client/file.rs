@@ -69,6 +69,8 @@ pub(crate) struct FileState {
     pub(crate) buffer: WriteBuffer,
     /// When a program last wrote, or set attributes that wait for a commit.
     pub(crate) last_write: Duration,
+    /// The growing run was begun by a write that could not wait for the backlog.
+    pub(crate) is_unthrottled: bool,
     /// Frozen data that is not yet committed, oldest first.
     pub(crate) frozen: Vec<FrozenPart>,
     /// A rename that waits for the file's last commit.

@@ -93,6 +93,8 @@ pub(crate) struct Leases {
     pub(super) kernel: OnceLock<Arc<dyn Kernel>>,
     /// Each invalidation in the kernel holds a receiver until it has finished.
     pub(super) invalidations: watch::Sender<()>,
+    /// Has a receiver while the whole cache is being cleared.
+    pub(super) clearings: watch::Sender<()>,
     pub(super) returns: Mutex<Returns>,
     pub(super) returned: Notify,
     /// Held while returned leases are being sent.

@@ -13,23 +13,24 @@ use std::panic::Location;
 /// The lock order, outermost first. Locks of equal rank never nest, not even those of two files.
 pub(crate) mod rank {
     pub(crate) const INHERITANCE: usize = 0;
-    pub(crate) const WALK: usize = 1;
-    pub(crate) const DEFERRED_OPS: usize = 2;
-    pub(crate) const METADATA_CACHE: usize = 3;
-    pub(crate) const LOCK_TABLE: usize = 4;
-    pub(crate) const OWN_LOCKS: usize = 5;
-    pub(crate) const LOCK_HISTORY: usize = 6;
-    pub(crate) const WAL_HAZARDS: usize = 7;
-    pub(crate) const FILE_TABLE: usize = 8;
-    pub(crate) const HANDLES: usize = 9;
-    pub(crate) const FILE_STATE: usize = 10;
-    pub(crate) const LANES: usize = 11;
-    pub(crate) const BUDGETS: usize = 12;
-    pub(crate) const SLOTS: usize = 13;
-    pub(crate) const RECENT_INODES: usize = 14;
+    pub(crate) const STREAMS: usize = 1;
+    pub(crate) const WALK: usize = 2;
+    pub(crate) const DEFERRED_OPS: usize = 3;
+    pub(crate) const METADATA_CACHE: usize = 4;
+    pub(crate) const LOCK_TABLE: usize = 5;
+    pub(crate) const OWN_LOCKS: usize = 6;
+    pub(crate) const LOCK_HISTORY: usize = 7;
+    pub(crate) const WAL_HAZARDS: usize = 8;
+    pub(crate) const FILE_TABLE: usize = 9;
+    pub(crate) const HANDLES: usize = 10;
+    pub(crate) const FILE_STATE: usize = 11;
+    pub(crate) const LANES: usize = 12;
+    pub(crate) const BUDGETS: usize = 13;
+    pub(crate) const SLOTS: usize = 14;
+    pub(crate) const RECENT_INODES: usize = 15;
     /// The default. Give a lock its own rank if its holder takes any lock but the journal's.
-    pub(crate) const LEAF: usize = 15;
-    pub(crate) const JOURNAL: usize = 16;
+    pub(crate) const LEAF: usize = 16;
+    pub(crate) const JOURNAL: usize = 17;
 }
 
 /// Rules that a locked value must satisfy whenever its guard drops.

@@ -183,6 +183,7 @@ impl Leases {
     /// since before the leader died, and the kernel ignores the reply to a request that is older
     /// than the inode's last invalidation. The program would then read only up to the old size.
     pub(crate) async fn clear(&self, files: &Files, now: Duration) {
+        let _running = self.clearings.subscribe();
         let invalid = self.cache.lock().clear();
         *self.returns.lock() = Returns::default();
         let leased: HashSet<Ino> = invalid.iter().map(|invalid| invalid.ino).collect();
@@ -199,6 +200,11 @@ impl Leases {
         if let Some(kernel) = self.kernel.get() {
             self.end(&kernel.evict_files().await, files).await;
         }
+    }
+
+    /// Returns true while [`Self::clear`] is running.
+    pub(crate) fn is_clearing(&self) -> bool {
+        !self.clearings.is_closed()
     }
 
     /// Evicts the least recently used inodes whenever the cache is too large. Never returns.

@@ -51,8 +51,9 @@ use super::workarounds::listening::Listening;
 use crate::client::fs::Fs;
 use crate::env::task;
 
-/// How far the kernel reads ahead, in KiB: several requests, to keep all FUSE threads busy.
-const READ_AHEAD_KIB: u32 = 4096;
+/// How far the kernel reads ahead, in KiB. The client cannot tell these reads from demanded ones,
+/// and each page fault causes as many, so the deep window is left to the client's own read-ahead.
+const READ_AHEAD_KIB: u32 = 1024;
 
 /// A file that exists if SELinux is enabled.
 const SELINUX: &str = "/sys/fs/selinux/enforce";

@@ -36,7 +36,7 @@ use super::workarounds::pause::Pause;
 use super::workarounds::removals::Removals;
 use super::workarounds::renames::LostRenames;
 use crate::client::WalFile;
-use crate::client::fs::{Fs, Handle, OpenMode, Place, Preparation, SetAttr};
+use crate::client::fs::{Fs, Handle, OpenMode, Origin, Place, Preparation, SetAttr};
 use crate::types::{Attr, Errno, FileKind, Ino};
 
 /// The inode number in a negative entry.
@@ -391,9 +391,9 @@ impl Shared {
     /// Performs a write that may wait.
     pub(super) async fn write(&self, write: Write, data: Bytes) -> Result<u64, Errno> {
         let change = ContentChange(&self.fs, write.ino, write.by);
-        let first: Preparation<'_> = if write.from_mapping { None } else { Some(&change) };
+        let origin = if write.from_mapping { Origin::Mapping } else { Origin::Call(Some(&change)) };
         let before = write.from_mapping.then(|| self.fs.foreign_changes(write.ino));
-        let written = self.fs.write_after(first, write.handle, write.place, data, write.sync).await;
+        let written = self.fs.write_from(origin, write.handle, write.place, data, write.sync).await;
         if written.is_ok() && before.is_some_and(|it| it < self.fs.foreign_changes(write.ino)) {
             self.report_mapped_conflict(write.ino);
         }

@@ -7,6 +7,9 @@ const SAMPLES: usize = 32;
 const HEDGE_MIN: Duration = Duration::from_millis(50);
 /// A request is always late after this time.
 const HEDGE_MAX: Duration = Duration::from_millis(300);
+/// The bounds for a request whose server keeps sending.
+const SENDING_MIN: Duration = Duration::from_secs(1);
+const SENDING_MAX: Duration = Duration::from_secs(2);
 const LATE_FACTOR: u32 = 6;
 
 #[derive(Debug, Default)]
@@ -28,6 +31,12 @@ impl Latency {
     /// Returns how long to wait before also asking another server.
     pub(crate) fn hedge_after(&self) -> Duration {
         (median(&self.recent) * LATE_FACTOR).clamp(HEDGE_MIN, HEDGE_MAX)
+    }
+
+    /// Like [`Self::hedge_after`], while the server's data keeps arriving. The client's own link is
+    /// probably full then, and decoding would need several times as much of it.
+    pub(crate) fn hedge_sender_after(&self) -> Duration {
+        (median(&self.recent) * LATE_FACTOR).clamp(SENDING_MIN, SENDING_MAX)
     }
 }
 

@@ -15,6 +15,7 @@
 //! * [`slots`], [`ids`], [`credits`]: a session's request slots, leased IDs and space credits.
 //! * [`id_map`], [`acl_ids`]: translation between local and cluster user IDs.
 //! * [`latency`], [`pace`]: detection of slow servers.
+//! * [`flow`]: the rate of a stream, which limits its queue.
 //! * [`locks`]: the locks of this mount's programs.
 //! * [`repack`]: how the janitor makes scattered extents contiguous.
 
@@ -25,6 +26,7 @@ pub(crate) mod credits;
 pub(crate) mod dirty_attrs;
 pub(crate) mod extent_map;
 pub(crate) mod failures;
+pub(crate) mod flow;
 pub(crate) mod full;
 pub(crate) mod grant;
 pub(crate) mod id_map;

@@ -47,7 +47,7 @@ pub(crate) struct OpenFile {
     pub(crate) mode: OpenMode,
     /// The thread that opened it, and when. An upgrade or a crash loses this.
     pub(crate) opener: OnceLock<(u32, Duration)>,
-    pub(crate) ahead: Mutex<ReadAhead>,
+    pub(crate) ahead: Arc<Mutex<ReadAhead>>,
     /// How many of the file's failures an fsync through this handle has reported.
     pub(crate) seen: AtomicU64,
     /// The value of [`FileState::replay_losses`] when it was opened, or when a write last failed
@@ -273,7 +273,7 @@ impl Files {
             file: Arc::clone(file),
             mode,
             opener: OnceLock::new(),
-            ahead: Mutex::default(),
+            ahead: Arc::default(),
             seen: AtomicU64::new(seen),
             replay_losses_seen: AtomicU64::new(replay_losses),
             is_lost: AtomicBool::new(false),

@@ -212,7 +212,7 @@ impl Fs {
             return;
         };
         let mut state = file.state.lock();
-        self.flusher.discard_if_gone(&file, &mut state);
+        self.flusher.closed(&file, &mut state);
         if state.may_release() {
             self.flusher.release_later(&file);
         }

@@ -61,6 +61,7 @@ pub use locks::Lock;
 pub(crate) use prepare::{Preparation, Prepare};
 pub(crate) use requester::Requester;
 pub(super) use snapshots::keep_snapshots;
+pub(crate) use writing::Origin;
 
 pub use super::snapshot_dir::SnapshotHold;
 

@@ -19,6 +19,16 @@ use crate::env::sometimes;
 use crate::types::limits::FILE_BYTES_MAX;
 use crate::types::{Errno, SessionId};
 
+/// The source of a write.
+#[derive(Clone, Copy)]
+pub(crate) enum Origin<'a> {
+    /// A program's call, with the work that must run first under the same grant.
+    Call(Preparation<'a>),
+    /// The kernel's writeback of mapped pages. It is never throttled, because a recall of any file
+    /// may be waiting behind it in the kernel's queue.
+    Mapping,
+}
+
 impl Fs {
     /// Writes all of `data` and returns its offset. On return the data is buffered, or durable if
     /// the handle or the write is `sync`.
@@ -29,13 +39,13 @@ impl Fs {
         data: Bytes,
         sync: bool,
     ) -> Result<u64, Errno> {
-        self.write_after(None, handle, place, data, sync).await
+        self.write_from(Origin::Call(None), handle, place, data, sync).await
     }
 
-    /// Like [`Self::write`], but runs `first` under the same grant.
-    pub(crate) async fn write_after(
+    /// Like [`Self::write`], for a write of any origin.
+    pub(crate) async fn write_from(
         &self,
-        first: Preparation<'_>,
+        origin: Origin<'_>,
         handle: Handle,
         place: Place,
         data: Bytes,
@@ -53,7 +63,11 @@ impl Fs {
                 return Ok(offset);
             }
             let _held = self.grants.hold(session, file).await?;
-            prepare(first).await?;
+            let range = range(place.offset(file.state.lock().size()), data)?;
+            self.flusher.throttle(file, &range, matches!(origin, Origin::Call(_))).await;
+            if let Origin::Call(first) = origin {
+                prepare(first).await?;
+            }
             self.write_granted(session, file, place, data).await
         };
         let writing = self.locks.begin_write(file.ino);
@@ -88,7 +102,10 @@ impl Fs {
         let range = range(offset, data).ok()?;
         let is_ready =
             state.may_use() && state.buffer.missing(&range, state.size()).next().is_none();
-        if !is_ready || open.has_missed_loss(&state) {
+        if !is_ready
+            || open.has_missed_loss(&state)
+            || !self.flusher.passes_throttle(&mut state, &range)
+        {
             return None;
         }
         let admission = self.flusher.admit(Demand::of(&state, blocks_of(&range)));

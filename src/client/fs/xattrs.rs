@@ -10,7 +10,6 @@ use super::Fs;
 use crate::client::core::acl_ids::AclIds;
 use crate::client::file::File;
 use crate::client::journal::requests;
-use crate::client::mutex::Mutex;
 use crate::client::session::{unpack, wrong_reply};
 use crate::env::task;
 use crate::types::acl::{ACCESS_ACL, Acl, apply_mode, is_acl};
@@ -285,7 +284,7 @@ impl Fs {
 
     async fn compute_md5(&self, file: &Arc<File>, size: u64) -> Result<[u8; 16], Errno> {
         let mut md5 = Md5::new();
-        let ahead = Mutex::default();
+        let ahead = Arc::default();
         let mut at = 0;
         while at < size {
             let end = size.min(at + MD5_PORTION);

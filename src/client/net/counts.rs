@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use super::link::{Get, Monitors, Put, ShardError, Shards};
+use crate::env::system::rpc::Progress;
 use crate::types::{Incarnation, PlacementMap, ServerId};
 use crate::wire::metadata::{Request, Response};
 use crate::wire::shards::ShardId;
@@ -71,6 +72,10 @@ impl Shards for Counted<dyn Shards> {
     fn ping(&self, server: ServerId) -> BoxFuture<'static, Result<(), ShardError>> {
         self.counts.servers.fetch_add(1, Ordering::Relaxed);
         self.inner.ping(server)
+    }
+
+    fn progress(&self, server: ServerId) -> Progress {
+        self.inner.progress(server)
     }
 
     fn update(&self, placement: &PlacementMap) {

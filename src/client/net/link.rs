@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
+use crate::env::system::rpc::Progress;
 use crate::types::{Epoch, Incarnation, PlacementMap, ServerId, ShardHash};
 use crate::wire::metadata::{Request, Response};
 use crate::wire::shards::{Refusal, ShardId};
@@ -39,6 +40,9 @@ pub(crate) trait Shards: Send + Sync + 'static {
     fn get(&self, server: ServerId, shard: ShardId, first: u32, count: u32) -> Get;
 
     fn ping(&self, server: ServerId) -> BoxFuture<'static, Result<(), ShardError>>;
+
+    /// Returns the latest progress on any connection to the server.
+    fn progress(&self, server: ServerId) -> Progress;
 
     fn update(&self, placement: &PlacementMap);
 }

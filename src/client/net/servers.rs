@@ -22,7 +22,7 @@ use super::tickets::Tickets;
 use crate::client::mutex::Mutex;
 use crate::crypto::{Credentials, Role};
 use crate::env::is_small;
-use crate::env::system::rpc::{CallError, Connection};
+use crate::env::system::rpc::{CallError, Connection, Progress};
 use crate::types::limits::BLOCK;
 use crate::types::{Epoch, Incarnation, PlacementMap, ServerId};
 use crate::wire;
@@ -253,6 +253,16 @@ impl Shards for ServerLinks {
             }
         }
         .boxed()
+    }
+
+    fn progress(&self, server: ServerId) -> Progress {
+        let server = self.servers.lock().get(&server).map(Arc::clone);
+        let kept = server.iter().flat_map(|server| [&server.for_small, &server.for_large]);
+        let all = kept.filter_map(|kept| Some(kept.lock().as_ref()?.connection.progress()));
+        all.fold(Progress::default(), |one, other| Progress {
+            received: one.received.max(other.received),
+            sent: one.sent.max(other.sent),
+        })
     }
 
     fn update(&self, placement: &PlacementMap) {

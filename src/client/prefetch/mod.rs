@@ -12,8 +12,9 @@
 //! | [`misses`] | `git status`, make, rsync on a cold mount | the directory's names and attributes |
 //! | [`walk`] | `rm -r` over many directories | delegations for the next directories |
 //!
-//! All five are pure. [`reader`](super::read::reader) acts on [`readahead`], and on [`neighbours`]
-//! for data. [`scans`] acts on the others, and on [`neighbours`] for extent maps.
+//! All five are pure. [`streams`](super::read::streams) acts on [`readahead`], and
+//! [`reader`](super::read::reader) on [`neighbours`] for data. [`scans`] acts on the others, and on
+//! [`neighbours`] for extent maps.
 
 mod in_order;
 mod misses;

@@ -11,11 +11,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::sync::{Notify, Semaphore};
+use tokio::task::JoinHandle;
 
 use super::core::cache::{Cache, Capacity, Part, Shard};
 use super::core::plan::{ShardRange, shard_ranges};
+use super::core::runs;
 use super::decryptor::Decryptor;
 use super::fetcher::{Fetcher, Span, Unreadable};
+use crate::client::core::layers::{Segment, Source};
 use crate::client::mutex::Mutex;
 use crate::client::net::avoided::Avoided;
 use crate::client::net::link::Shards;
@@ -28,7 +31,7 @@ use crate::types::limits::BLOCK;
 /// Authentication tags may use an additional 1/`TAGS_PART` of the cache size, which covers 4 GiB of
 /// data.
 const TAGS_PART: u64 = 6;
-const CONCURRENT_PREFETCHES: usize = 16;
+const CONCURRENT_PREFETCHES: usize = 32;
 /// After this long without a read, the blocks left behind by sequential readers are freed. A media
 /// player that refills its buffer periodically reads again sooner than this.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,6 +42,19 @@ pub(crate) enum Unit {
     Block = 1,
     /// 256 KiB.
     Chunk = 64,
+}
+
+/// Blocks that readers wait for, and that must therefore be passed to [`Blocks::prefetch`].
+pub(super) struct Claimed {
+    stripe: Arc<StripeRecord>,
+    shard: Shard,
+    blocks: Range<u32>,
+}
+
+impl Claimed {
+    pub(super) fn bytes(&self) -> u64 {
+        ((self.blocks.end - self.blocks.start) * BLOCK).into()
+    }
 }
 
 pub(crate) struct Blocks {
@@ -128,35 +144,46 @@ impl Blocks {
         self.cache.lock().capacity()
     }
 
-    /// Starts prefetching a part of a stripe's payload into the cache, rounded to whole units.
-    pub(crate) fn prefetch(
-        self: &Arc<Self>,
-        stripe: &Arc<StripeRecord>,
-        offset: u32,
-        length: u32,
-        unit: Unit,
-    ) {
-        let (blocks, unit) = (stripe.width.shard_bytes(stripe.length) / BLOCK, unit as u32);
-        for range in shard_ranges(stripe, offset, length) {
-            let shard = (stripe.id, range.index);
-            let first = range.first / unit * unit;
-            let end = (range.first + range.count).next_multiple_of(unit).min(blocks);
-            loop {
-                let claimed = self.cache.lock().claim(shard, &(first..end));
-                let Some(claimed) = claimed else { break };
-                task::spawn(Arc::clone(self).fetch_ahead(Arc::clone(stripe), shard, claimed));
-            }
-        }
+    /// Returns true if the first block of a run is neither cached nor being prefetched.
+    pub(super) fn lacks(&self, run: &Segment) -> bool {
+        let Source::Stripe(stripe, offset) = &run.source else { return false };
+        let first = shard_ranges(stripe, *offset, 1)[0];
+        let parts = self.cache.lock().parts((stripe.id, first.index), &blocks_of(&first));
+        matches!(parts[..], [Part::Missing(_)])
     }
 
-    async fn fetch_ahead(self: Arc<Self>, stripe: Arc<StripeRecord>, shard: Shard, at: Range<u32>) {
-        // The semaphore is never closed.
-        let _permit = self.prefetching.acquire().await.ok();
-        // A failed prefetch is not reported. The read that needs the blocks will find the error.
-        if self.fetch(&stripe, shard, &at).await.is_err() {
-            self.cache.lock().failed(shard, at.start);
+    /// Claims the blocks of these runs that are neither cached nor being prefetched, rounded to
+    /// whole units.
+    pub(super) fn claim(&self, runs: &[Segment], unit: Unit) -> Vec<Claimed> {
+        let (mut claimed, unit) = (Vec::new(), unit as u32);
+        for (stripe, bytes) in runs::cover(runs) {
+            let shard_end = stripe.width.shard_bytes(stripe.length) / BLOCK;
+            for range in shard_ranges(stripe, bytes.start, bytes.end - bytes.start) {
+                let shard = (stripe.id, range.index);
+                let first = range.first / unit * unit;
+                let end = (range.first + range.count).next_multiple_of(unit).min(shard_end);
+                while let Some(blocks) = self.cache.lock().claim(shard, &(first..end)) {
+                    claimed.push(Claimed { stripe: Arc::clone(stripe), shard, blocks });
+                }
+            }
         }
-        self.prefetched.notify_waiters();
+        claimed
+    }
+
+    /// Starts fetching blocks into the cache. The caller may ignore the result, because the read
+    /// that needs the blocks will find any error again.
+    pub(super) fn prefetch(self: &Arc<Self>, run: Claimed) -> JoinHandle<Result<(), Unreadable>> {
+        let this = Arc::clone(self);
+        task::spawn(async move {
+            // The semaphore is never closed.
+            let _permit = this.prefetching.acquire().await.ok();
+            let fetched = this.fetch(&run.stripe, run.shard, &run.blocks).await;
+            if fetched.is_err() {
+                this.cache.lock().failed(run.shard, run.blocks.start);
+            }
+            this.prefetched.notify_waiters();
+            fetched.map(drop)
+        })
     }
 
     async fn read_range(

@@ -149,11 +149,19 @@ impl Fetcher {
         let late_after = self.latency.lock().hedge_after();
         tokio::time::sleep(late_after).await;
         let server = server_of(stripe, index);
-        while self.is_well(stripe, index)
-            && !self.in_flight.is_straggler(server, since, self.session.monotonic())
-        {
+        while self.is_well(stripe, index) && !self.should_hedge(server, since) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns true if a late read, sent at `since`, should also go to other servers.
+    fn should_hedge(&self, server: ServerId, since: Duration) -> bool {
+        let (now, latency) = (self.session.monotonic(), self.latency.lock());
+        let (pause_max, wait_max) = (latency.hedge_after(), latency.hedge_sender_after());
+        drop(latency);
+        let received = self.shards.progress(server).received.filter(|_| now < since + wait_max);
+        let is_arriving = received.is_some_and(|at| at.elapsed() < pause_max);
+        !is_arriving && self.in_flight.is_straggler(server, since, now)
     }
 
     /// Decodes blocks of one data shard from the same blocks of the others.
@@ -193,9 +201,7 @@ impl Fetcher {
                     !is_here
                 }
                 () = tokio::time::sleep(hedge_after), if !others.is_empty() => {
-                    let now = self.session.monotonic();
-                    let server = |index: &ShardIndex| server_of(stripe, *index);
-                    asked.iter().any(|index| self.in_flight.is_straggler(server(index), since, now))
+                    asked.iter().any(|index| self.should_hedge(server_of(stripe, *index), since))
                 }
             };
             if asks_another && let Some(another) = others.pop() {

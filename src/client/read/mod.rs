@@ -1,6 +1,7 @@
 //! The client's read path, from `read` down to the shards that hold the data.
 //!
-//! * [`reader`]: resolves a range into dirty bytes, holes and parts of stripes, and reads ahead.
+//! * [`reader`]: resolves a range into dirty bytes, holes and parts of stripes.
+//! * [`streams`]: reads ahead for sequential readers.
 //! * [`blocks`]: caches the blocks of stripes.
 //! * [`decryptor`]: decrypts the blocks of encrypted stripes.
 //! * [`fetcher`]: fetches blocks from their servers, or decodes them from the other shards.
@@ -10,3 +11,4 @@ pub(super) mod core;
 mod decryptor;
 pub(super) mod fetcher;
 pub(super) mod reader;
+pub(super) mod streams;

@@ -24,13 +24,13 @@ use futures::future::join_all;
 use super::blocks::{Blocks, Unit};
 use super::core::runs;
 use super::fetcher::Unreadable;
+use super::streams::{Stream, Streams};
 use crate::client::core::contact::Lease;
 use crate::client::core::layers::{Segment, Source};
 use crate::client::file::{File, FileState};
 use crate::client::files::Files;
 use crate::client::mutex::Mutex;
 use crate::client::prefetch::neighbours::{Neighbours, SMALL_FILE_MAX};
-use crate::client::prefetch::readahead::ReadAhead;
 use crate::client::session::{Session, unpack, wrong_reply};
 use crate::types::{DataVersion, Errno, StripeId};
 use crate::wire::queries::{Answer, MapSlice, Query, SnapshotId};
@@ -52,6 +52,7 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 pub(crate) struct Reader {
     session: Arc<Session>,
     blocks: Arc<Blocks>,
+    streams: Arc<Streams>,
     files: Arc<Files>,
     neighbours: Mutex<Neighbours<StripeId, 8>>,
     /// When a read in each snapshot has last failed.
@@ -69,6 +70,7 @@ pub(crate) struct View {
 impl Reader {
     pub(crate) fn new(session: Arc<Session>, blocks: Arc<Blocks>, files: Arc<Files>) -> Self {
         Self {
+            streams: Streams::new(Arc::clone(&session), Arc::clone(&blocks)),
             session,
             blocks,
             files,
@@ -81,14 +83,16 @@ impl Reader {
         &self,
         file: &Arc<File>,
         range: Range<u64>,
-        ahead: Option<&Mutex<ReadAhead>>,
+        stream: Option<&Arc<Stream>>,
     ) -> Result<Vec<Bytes>, Errno> {
         // This clock counts only the time in which the machine is awake.
         let since = Instant::now();
         let mut is_first = true;
         loop {
             let view = self.view(file, range.clone()).await?;
-            self.read_ahead(file, &range, view.size, ahead);
+            if let Some(stream) = stream {
+                self.streams.on_read(stream, file, &range, view.size);
+            }
             self.fetch_neighbours(&view);
             let stripes = stripes_of(&view.segments);
             if !is_first && self.is_away(&view.segments).await {
@@ -182,7 +186,7 @@ impl Reader {
         &self,
         file: &Arc<File>,
         range: &Range<u64>,
-        ahead: &Mutex<ReadAhead>,
+        stream: &Arc<Stream>,
     ) -> Option<Vec<Bytes>> {
         let lease = self.session.lease()?;
         let held = {
@@ -206,7 +210,7 @@ impl Reader {
                 }
             }
         }
-        self.read_ahead(file, range, view.size, Some(ahead));
+        self.streams.on_read(stream, file, range, view.size);
         Some(parts)
     }
 
@@ -377,33 +381,13 @@ impl Reader {
     }
 
     fn fetch_neighbours(&self, view: &View) {
-        if let [Segment { range, source: Source::Stripe(stripe, offset) }] = &view.segments[..]
+        if let [Segment { range, source: Source::Stripe(stripe, _) }] = &view.segments[..]
             && view.size <= SMALL_FILE_MAX
             && range.start == 0
             && self.neighbours.lock().are_wanted(stripe.id)
         {
-            self.blocks.prefetch(stripe, *offset, length(range), Unit::Chunk);
+            self.prefetch(&view.segments, Unit::Chunk);
         }
-    }
-
-    fn read_ahead(
-        &self,
-        file: &Arc<File>,
-        range: &Range<u64>,
-        size: u64,
-        ahead: Option<&Mutex<ReadAhead>>,
-    ) {
-        let Some(ahead) = ahead else { return };
-        let capacity = self.blocks.capacity();
-        let Some(fetch) = ahead.lock().on_read(range, size, capacity) else { return };
-        let segments = {
-            let state = file.state.lock();
-            let end = state.map.first_unknown(&fetch).unwrap_or(fetch.end);
-            state.compose(fetch.start..end).map_or_else(|_| Vec::new(), |layers| layers.finish())
-        };
-        let runs = runs::join(segments);
-        // Next to the runs of a fragmented file lie bytes that this stream will not read soon.
-        self.prefetch(&runs, if runs.len() == 1 { Unit::Chunk } else { Unit::Block });
     }
 
     /// Starts prefetching a file if it is small and its extent map is cached.
@@ -416,8 +400,8 @@ impl Reader {
     }
 
     fn prefetch(&self, runs: &[Segment], unit: Unit) {
-        for (stripe, range) in runs::cover(runs) {
-            self.blocks.prefetch(stripe, range.start, range.end - range.start, unit);
+        for run in self.blocks.claim(runs, unit) {
+            self.blocks.prefetch(run);
         }
     }
 }

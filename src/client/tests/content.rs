@@ -100,7 +100,7 @@ impl World {
             Step::Punch { first, blocks } => {
                 self.punch(first * BLOCK64, (first + blocks) * BLOCK64);
             }
-            Step::Freeze { all } => self.freeze(if all { Which::All } else { Which::Small }),
+            Step::Freeze { all } => self.freeze(if all { Which::All } else { Which::Finished }),
             Step::Commit => self.commit(),
             Step::Refuse => self.refuse(),
             Step::ForgetMap { portion } => self.forget_map(portion),
@@ -331,7 +331,7 @@ fn a_stream_becomes_whole_stripes_without_gaps() {
         world.write(at << 20, &megabyte);
     }
     let weight = world.file.state.lock().buffer.weight();
-    assert_eq!((weight.full, weight.bytes, weight.small), (2, 17 << 20, 0));
+    assert_eq!((weight.full, weight.bytes, weight.growing), (2, 17 << 20, 1 << 20));
     world.freeze(Which::Full);
     world.freeze(Which::Full);
     world.freeze(Which::Full);
@@ -349,7 +349,7 @@ fn scattered_blocks_of_one_file_become_one_stripe() {
     for at in 0..1000u64 {
         world.write((at * 7919 % 1000) * 2 * BLOCK64, &pattern(BLOCK as usize, at as u8));
     }
-    world.freeze(Which::Small);
+    world.freeze(Which::Finished);
     assert_eq!(world.frozen.len(), 1);
     assert_eq!(world.frozen[0].pieces().len(), 1000);
     world.check();

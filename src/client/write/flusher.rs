@@ -3,7 +3,7 @@
 //! One task per volume ([`pipeline`](super::pipeline)) keeps the data in order:
 //!
 //! 1. It *freezes* dirty runs into stripes. A run that fills a stripe is frozen immediately,
-//!    without copying. Small runs from many files are frozen together when they add up to a stripe,
+//!    without copying. Other runs from many files are frozen together when they add up to a stripe,
 //!    when they are 0.8 s old, or when a caller is waiting.
 //! 2. It *places* up to a few stripes in parallel.
 //! 3. It *commits* the stripes, several per request, and then frees their memory. The commits of
@@ -12,7 +12,8 @@
 //! Each volume has its own [`Lane`], so if too few servers are up for one volume, only that
 //! volume's data waits.
 //!
-//! Writers are throttled while too much data is in flight ([`admission`](super::admission)).
+//! Writers wait while too much data is in flight ([`throttle`](super::throttle) and
+//! [`admission`](super::admission)).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -23,6 +24,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 
+use super::core::backlog::Backlog;
 use super::core::budget::Budgets;
 use super::core::buffer::Weight;
 use super::core::cut::Cut;
@@ -34,10 +36,7 @@ use crate::client::mutex::{Mutex, rank};
 use crate::client::read::blocks::Blocks;
 use crate::client::session::Session;
 use crate::types::VolumeId;
-use crate::types::limits::STRIPE_BYTES_MAX;
 
-/// A stripe's worth of bytes.
-pub(super) const STRIPE: u64 = STRIPE_BYTES_MAX as u64;
 /// How often a waiting caller repeats its flush request.
 const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -66,9 +65,11 @@ pub(crate) struct Flusher {
 #[derive(Default)]
 pub(crate) struct Lane {
     pub(super) volume: VolumeId,
-    pub(super) dirty: AtomicU64,
-    /// The dirty bytes that are in small runs.
-    pub(super) small: AtomicU64,
+    pub(super) backlog: Mutex<Backlog>,
+    /// Held by the first of the writers that wait for the backlog to shrink.
+    pub(super) turn: tokio::sync::Mutex<()>,
+    /// Signalled when a stripe leaves the backlog.
+    pub(super) drained: Notify,
     pub(super) lists: Mutex<Lists>,
     /// Signalled when there is data to freeze, or when a caller is waiting.
     pub(super) kick: Notify,
@@ -122,7 +123,7 @@ impl Flusher {
         (flusher, lanes, became_clean)
     }
 
-    fn lane(&self, volume: VolumeId) -> Arc<Lane> {
+    pub(super) fn lane(&self, volume: VolumeId) -> Arc<Lane> {
         let mut lanes = self.lanes.lock();
         let lane = lanes.entry(volume).or_insert_with(|| {
             let lane = Arc::new(Lane { volume, ..Lane::default() });
@@ -141,8 +142,11 @@ impl Flusher {
             return;
         }
         let lane = self.lane(state.volume());
-        lane.dirty.fetch_add(now.bytes.wrapping_sub(before.bytes), Ordering::Relaxed);
-        lane.small.fetch_add(now.small.wrapping_sub(before.small), Ordering::Relaxed);
+        let is_due = {
+            let mut backlog = lane.backlog.lock();
+            backlog.dirty.replace(before, now);
+            backlog.has_finished_stripe() || backlog.starves_link()
+        };
         self.budgets.lock().buffered(lane.volume, before.bytes, now.bytes);
         let newly_listed = now.bytes > 0 && !state.listed;
         let newly_full = now.full > before.full;
@@ -156,12 +160,20 @@ impl Flusher {
                 lists.full.push_back(Arc::clone(file));
             }
         }
-        if newly_listed || newly_full || lane.small.load(Ordering::Relaxed) >= STRIPE {
+        if newly_listed || newly_full || is_due {
             lane.kick.notify_one();
         }
         if now.bytes < before.bytes {
             self.freed.notify_waiters();
         }
+    }
+
+    /// Records that a file's last handle was closed. Called with the file's state locked.
+    pub(crate) fn closed(&self, file: &Arc<File>, state: &mut FileState) {
+        self.discard_if_gone(file, state);
+        let before = state.buffer.weight();
+        state.buffer.finish();
+        self.note(file, state, before);
     }
 
     pub(crate) fn start_flush(&self, file: &Arc<File>) {
@@ -193,7 +205,8 @@ impl Flusher {
     /// it can be placed.
     pub(super) fn is_under_pressure(&self, lane: &Lane) -> bool {
         let share = self.budgets.lock().share(lane.volume, self.unsaved_bytes_max);
-        lane.dirty.load(Ordering::Relaxed) > share / 2
+        let backlog = lane.backlog.lock();
+        backlog.dirty.bytes > share / 2 || backlog.starves_link()
     }
 
     /// Starts committing the volume's stripes that are in flight.
@@ -290,8 +303,9 @@ impl Lane {
 
     /// Updates the counters after some dirty data has been frozen.
     pub(super) fn taken(&self, before: Weight, now: Weight) {
-        self.dirty.fetch_sub(before.bytes - now.bytes, Ordering::Relaxed);
-        self.small.fetch_sub(before.small - now.small, Ordering::Relaxed);
+        let mut backlog = self.backlog.lock();
+        backlog.dirty.replace(before, now);
+        backlog.frozen(before.bytes - now.bytes);
     }
 
     /// Puts a file back on the list that it came from, if it still has matching data after some was
@@ -305,7 +319,7 @@ impl Lane {
                 lists.urgent.push_front(Arc::clone(file));
             }
             Which::Full | Which::Urgent | Which::Express => {}
-            Which::Small | Which::Older(_) | Which::All => match state.buffer.oldest() {
+            Which::Finished | Which::Older(_) | Which::All => match state.buffer.oldest() {
                 Some(oldest) => lists.insert(oldest, file),
                 None => state.listed = false,
             },
@@ -318,7 +332,7 @@ impl Lane {
             Which::Full => lists.full.pop_front(),
             Which::Urgent => lists.urgent.pop_front(),
             Which::Express => lists.express.pop_front(),
-            Which::Small | Which::Older(_) | Which::All => Some(lists.dirty.pop_front()?.1),
+            Which::Finished | Which::Older(_) | Which::All => Some(lists.dirty.pop_front()?.1),
         }
     }
 }

@@ -29,8 +29,8 @@ pub(crate) enum Which {
     /// Like `Urgent`, for files with [little unsaved data](FileState::has_little_unsaved). They
     /// share no stripe with the others, because they would then wait for those files' commits.
     Express,
-    /// As many small runs as fit in a stripe.
-    Small,
+    /// The runs that no stream is extending any more.
+    Finished,
     /// All runs of the files that have dirty data from this time or earlier.
     Older(Duration),
     All,
@@ -92,18 +92,36 @@ pub(crate) struct StripeBuilder {
     files: BTreeMap<Ino, Arc<File>>,
     whole: Vec<(Ino, Bytes)>,
     volume: VolumeId,
+    /// The stripe takes no further run once it has got this many more bytes.
+    wanted: u64,
     done: bool,
 }
 
 impl StripeBuilder {
     pub(crate) fn new(seq: FreezeSeq, which: Which, volume: VolumeId) -> Self {
         let (packing, runs, written, files, whole) = Default::default();
-        Self { seq, which, packing, runs, written, files, whole, volume, done: false }
+        Self {
+            seq,
+            which,
+            packing,
+            runs,
+            written,
+            files,
+            whole,
+            volume,
+            wanted: u64::MAX,
+            done: false,
+        }
+    }
+
+    /// Ends the stripe with the run that brings it to this size.
+    pub(crate) fn stop_at(&mut self, bytes: u64) {
+        self.wanted = bytes;
     }
 
     /// Returns true if the stripe is full, or if none of the remaining files should be added.
     pub(crate) fn is_done(&self) -> bool {
-        self.done || self.packing.free() == 0
+        self.done || self.wanted == 0 || self.packing.free() == 0
     }
 
     /// Takes as many of the file's selected runs as fit. From now on, readers of the file see the
@@ -169,12 +187,12 @@ impl StripeBuilder {
 
     fn take_runs(&mut self, ino: Ino, state: &mut FileState) -> Vec<(u64, Bytes)> {
         let mut pieces = Vec::new();
-        loop {
+        while self.wanted > 0 {
             let free = u64::from(self.packing.free());
             let taken = match self.which {
                 Which::Full if pieces.is_empty() => state.buffer.take_full(),
                 Which::Full => None,
-                Which::Small => state.buffer.take_first(free, true),
+                Which::Finished => state.buffer.take_first(free, true),
                 Which::Urgent | Which::Express | Which::Older(_) | Which::All => {
                     state.buffer.take_first(free, false)
                 }
@@ -182,16 +200,17 @@ impl StripeBuilder {
             let Some((offset, run)) = taken else { break };
             let length = u32::try_from(run.data.len()).expect("a run is at most a stripe");
             let at = self.packing.add(ino, offset, length);
+            self.wanted = self.wanted.saturating_sub(length.into());
             self.written.push(Written { offset, length: length.into() });
             let bytes = Bytes::from_owner(run.data);
             self.runs.push((at, bytes.clone()));
             pieces.push((offset, bytes));
         }
-        // Any remaining run did not fit, except that `Which::Small` skips large runs on purpose.
+        // Any remaining run did not fit, except that `Which::Finished` skips a growing run.
         let left = state.buffer.weight();
         self.done |= match self.which {
             Which::Full => true,
-            Which::Small => left.small > 0,
+            Which::Finished => left.bytes > left.growing,
             Which::Urgent | Which::Express | Which::Older(_) | Which::All => left.bytes > 0,
         };
         pieces

@@ -6,6 +6,7 @@
 //!           EDQUOT                        stripe     shards     every client
 //! ```
 //!
+//! * [`throttle`]: slows writers down to the speed of the link and the disks.
 //! * [`admission`]: decides whether more data may be buffered, based on memory, free space and
 //!   quota.
 //! * [`flusher`]: tracks dirty data, in one lane per volume. [`pipeline`] is the task that
@@ -25,6 +26,7 @@ pub(super) mod lost_found;
 pub(super) mod pipeline;
 pub(super) mod placer;
 mod replay;
+mod throttle;
 
 #[cfg(test)]
 mod audit;

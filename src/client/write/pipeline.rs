@@ -2,14 +2,13 @@
 //! [`flusher`](super::flusher).
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 
 use super::commit::{self, Ready, Refused};
 use super::core::commit_queue::{CommitQueue, FreezeSeq};
-use super::flusher::{Flusher, Lane, STRIPE};
+use super::flusher::{Flusher, Lane};
 use super::freeze::{Frozen, StripeBuilder, Which};
 use crate::env::sometimes;
 use crate::env::task;
@@ -106,11 +105,11 @@ impl Pipeline {
             _ => lists.all = None,
         }
         drop(lists);
+        if lane.backlog.lock().has_finished_stripe() {
+            return Some(Which::Finished);
+        }
         if self.flusher.is_under_pressure(lane) {
             return Some(Which::All);
-        }
-        if lane.small.load(Ordering::Relaxed) >= STRIPE {
-            return Some(Which::Small);
         }
         // When the oldest data is due, newer data is frozen with it. If each file waited for its
         // own deadline, every small file would become a separate stripe.
@@ -140,9 +139,12 @@ impl Pipeline {
         // Visit only as many files as are listed now, because programs keep writing.
         let mut left = match which {
             Which::Full | Which::Urgent | Which::Express => usize::MAX,
-            Which::Small | Which::Older(_) | Which::All => lane.lists.lock().dirty.len(),
+            Which::Finished | Which::Older(_) | Which::All => lane.lists.lock().dirty.len(),
         };
         let mut stripe = StripeBuilder::new(self.next_seq, which, lane.volume);
+        if !matches!(which, Which::Urgent | Which::Express) {
+            stripe.stop_at(lane.backlog.lock().stripe_bytes());
+        }
         let mut passed = Vec::new();
         while !stripe.is_done() && left > 0 {
             left -= 1;
@@ -155,8 +157,8 @@ impl Pipeline {
             stripe.add(&file, &mut state);
             let now = state.buffer.weight();
             lane.taken(before, now);
-            if which == Which::Small && now.bytes > 0 {
-                // Relist the file later. Its large runs may make it the oldest again, and it would
+            if which == Which::Finished && now.bytes > 0 {
+                // Relist the file later. Its growing run may make it the oldest again, and it would
                 // then hide all files behind it.
                 passed.push(Arc::clone(&file));
             } else {
@@ -179,11 +181,16 @@ impl Pipeline {
         self.placing += 1;
         self.queue.insert(frozen.outline());
         let (flusher, events) = (Arc::clone(&self.flusher), self.events.clone());
+        let lane = Arc::clone(&self.lane);
+        let counted = lane.backlog.lock().place(frozen.bytes, flusher.session.monotonic());
         task::spawn(async move {
             let pieces = frozen.pieces();
             let placing =
                 flusher.placer.place(frozen.volume, frozen.tier, &frozen.payload, &pieces);
             let (placed, md5s) = tokio::join!(placing, frozen.md5s());
+            let has_stalled = placed.as_ref().map_or(true, |placed| placed.has_stalled);
+            lane.backlog.lock().placed(counted, has_stalled, flusher.session.monotonic());
+            lane.drained.notify_waiters();
             if let Err(errno) = placed {
                 flusher.lose(&frozen, errno).await;
             }
@@ -226,6 +233,7 @@ impl Pipeline {
                 self.queue.answered();
                 for Refused(frozen) in refused {
                     self.queue.hurry(frozen.seq);
+                    self.lane.backlog.lock().frozen(frozen.bytes);
                     self.place(frozen);
                 }
             }

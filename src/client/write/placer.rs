@@ -73,6 +73,8 @@ pub(crate) struct Placed {
     pub(crate) record: Arc<StripeRecord>,
     /// The epoch of each shard's server, by shard index.
     pub(crate) epochs: Vec<Epoch>,
+    /// The stripe has waited for servers, or a shard was sent twice.
+    pub(crate) has_stalled: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -123,7 +125,9 @@ impl Placer {
         let began = self.session.monotonic();
         let mut wanted = Wanted { tier, volume, length, asked: began };
         let (mut complained, mut was_freeing, mut full_since) = (false, true, None);
+        let mut rounds = 0;
         loop {
+            rounds += 1;
             if self.session.read_only() || self.session.is_revoked() {
                 return Err(Errno::ReadOnly);
             }
@@ -199,7 +203,7 @@ impl Placer {
             {
                 sometimes!("a stripe is placed");
                 self.found_room();
-                return Ok(placed);
+                return Ok(Placed { has_stalled: placed.has_stalled || rounds > 1, ..placed });
             }
             self.session.ids.mark_garbage(id);
             self.session.ids.stripe_done(id);
@@ -251,6 +255,13 @@ impl Placer {
     pub(crate) fn width(&self, volume: VolumeId, length: u32) -> Option<Width> {
         let wanted = Wanted { tier: Tier::Main, volume, length, asked: self.session.monotonic() };
         self.choose(wanted, StripeId(0), &[]).placed().map(|(width, _)| width)
+    }
+
+    /// Returns true if the volume's stripes must wait for servers, or for space on them.
+    pub(super) fn lacks_servers(&self, volume: VolumeId) -> bool {
+        let asked = self.session.monotonic().saturating_sub(FULL_RETRY_INTERVAL);
+        let wanted = Wanted { tier: Tier::Main, volume, length: STRIPE_BYTES_MAX, asked };
+        self.choose(wanted, StripeId(0), &[]).placed().is_none()
     }
 
     fn choose_fast(&self, wanted: Wanted, id: StripeId) -> Option<(Width, Vec<ServerId>)> {
@@ -372,6 +383,7 @@ impl Placer {
         let mut placement = self.session.watch_placement();
         let is_hurried = wanted.tier == Tier::Fast && is_small(wanted.length.into());
         let silence_ends = is_hurried.then(|| self.session.monotonic() + FAST_SILENCE_MAX);
+        let mut has_stalled = false;
         loop {
             let event = tokio::select! {
                 Some((index, server, result)) = puts.next() => {
@@ -392,6 +404,7 @@ impl Placer {
                 match step {
                     Step::Put(index, server) => {
                         sometimes!("a spare server takes a shard");
+                        has_stalled = true;
                         // The first server may still end up storing the shard too.
                         self.session.ids.mark_garbage(id);
                         puts.push(self.put(wanted.tier, id, index, server, &images[index]));
@@ -410,7 +423,7 @@ impl Placer {
                         let shards = servers.into_iter().zip(&images).map(place).collect();
                         let (codec, length) = (*codec, payload.len() as u32);
                         let record = Arc::new(StripeRecord { id, width, codec, length, shards });
-                        return Some(Placed { record, epochs });
+                        return Some(Placed { record, epochs, has_stalled });
                     }
                 }
             }
@@ -531,7 +544,10 @@ impl Cluster for ClusterView<'_> {
     }
 
     fn is_silent(&self, server: ServerId, since: Duration) -> bool {
-        self.placer.in_flight[self.wanted.tier as usize].is_silent(server, since)
+        let Placer { session, in_flight, shards, .. } = self.placer;
+        let time = session.monotonic().saturating_sub(since);
+        in_flight[self.wanted.tier as usize].is_silent(server, since)
+            && shards.progress(server).sent.is_none_or(|at| at.elapsed() >= time)
     }
 }
 

@@ -62,6 +62,7 @@ pub(crate) const AUDITED: &str = "a journal is audited";
 
 /// All other marks.
 pub(crate) const MARKS: &[&str] = &[
+    "a write waits for the backlog",
     LEADS,
     UNFLUSHED,
     LEASE_EXPIRED,

@@ -38,6 +38,10 @@ const FLAKY_ONE_IN: u64 = 12;
 /// A longer write is a large packet. Handshakes and heartbeats are shorter.
 const PACKET_BYTES: usize = 4096;
 
+/// A connection queues this much time's data on a [`Wire`] in each turn. Timers have whole
+/// milliseconds, so single packets could not fill a fast wire.
+const TURN: Duration = Duration::from_millis(2);
+
 /// A partial failure of the direction from one machine to another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Flaw {
@@ -47,6 +51,16 @@ pub(crate) enum Flaw {
     LostLargePackets,
     /// The receiver's connections share this many kilobits a second, packet by packet.
     Bandwidth(u64),
+}
+
+/// One direction of the cable or radio between a machine and its switch.
+#[derive(Clone, Copy)]
+pub(crate) struct Wire {
+    megabits: u64,
+    delay: Duration,
+    busy_until: Instant,
+    /// The number of bytes that have been sent over it.
+    pub(crate) carried: u64,
 }
 
 /// The connections that arrive at a port, with the addresses of their peers.
@@ -60,6 +74,8 @@ pub(crate) struct Network {
     flaws: BTreeMap<(IpAddr, IpAddr), Vec<Flaw>>,
     /// The time until which each machine's slow link is taken.
     busy_until: BTreeMap<IpAddr, Instant>,
+    /// The outgoing and the incoming direction of the machines whose link is modelled.
+    pub(crate) wires: BTreeMap<IpAddr, [Wire; 2]>,
     /// The machines whose connections break at random, once for each such fault.
     pub(crate) flaky: Vec<IpAddr>,
     connections: Vec<Weak<Mutex<Connection>>>,
@@ -87,6 +103,17 @@ struct Pipe {
 }
 
 impl Network {
+    /// Gives a machine a link that all its connections share, with this speed in each direction.
+    pub(crate) fn set_link(&mut self, machine: IpAddr, megabits: u64, round_trip: Duration) {
+        let wire = Wire { megabits, delay: round_trip / 2, busy_until: Instant::now(), carried: 0 };
+        self.wires.insert(machine, [wire; 2]);
+    }
+
+    fn wire(&mut self, from: IpAddr, to: IpAddr) -> Option<&mut Wire> {
+        let (machine, direction) = if self.wires.contains_key(&from) { (from, 0) } else { (to, 1) };
+        Some(&mut self.wires.get_mut(&machine)?[direction])
+    }
+
     pub(crate) fn cut(&mut self, from: IpAddr, to: IpAddr) {
         *self.cuts.entry((from, to)).or_default() += 1;
     }
@@ -186,6 +213,20 @@ impl Network {
     }
 }
 
+impl Wire {
+    fn bytes_in(&self, time: Duration) -> usize {
+        (self.megabits * time.as_micros() as u64 / 8) as usize
+    }
+
+    /// Queues bytes, and returns the time of their arrival.
+    fn send(&mut self, bytes: usize) -> Instant {
+        let time = Duration::from_nanos(bytes as u64 * 8000 / self.megabits);
+        self.busy_until = self.busy_until.max(Instant::now()) + time;
+        self.carried += bytes as u64;
+        self.busy_until + self.delay
+    }
+}
+
 /// Breaks the connections that stay stalled. Runs for the whole simulation.
 pub(crate) async fn time_out_connections() {
     loop {
@@ -237,6 +278,8 @@ pub(in crate::env) async fn connect(process: &Process, address: SocketAddr) -> i
         connection: Arc::clone(&connection),
         end,
         arrival: Box::pin(sleep(Duration::ZERO)),
+        next_turn: Box::pin(sleep(Duration::ZERO)),
+        turn_bytes: 0,
     });
     let port = network.lock().ports.get(&address).cloned();
     let accepted = port.and_then(|port| port.send((theirs, (ends[0], 0).into())).ok());
@@ -274,8 +317,12 @@ impl Pipe {
     }
 
     fn push(&mut self, bytes: Bytes) {
+        self.push_due(bytes, Instant::now() + latency());
+    }
+
+    fn push_due(&mut self, bytes: Bytes, due: Instant) {
         self.bytes += bytes.len();
-        self.chunks.push_back((Instant::now() + latency(), bytes));
+        self.chunks.push_back((due, bytes));
         self.reader.take().into_iter().for_each(Waker::wake);
     }
 }
@@ -285,6 +332,9 @@ pub(crate) struct Socket {
     connection: Arc<Mutex<Connection>>,
     end: usize,
     arrival: Pin<Box<Sleep>>,
+    /// When this end may put more bytes on a [`Wire`].
+    next_turn: Pin<Box<Sleep>>,
+    turn_bytes: usize,
 }
 
 impl AsyncRead for Socket {
@@ -293,7 +343,7 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { connection, end, arrival } = self.get_mut();
+        let Self { connection, end, arrival, .. } = self.get_mut();
         let mut connection = connection.lock();
         if connection.is_broken {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
@@ -329,12 +379,16 @@ impl AsyncWrite for Socket {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        bytes: &[u8],
+        mut bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         if crate::env::is_killed() {
             return Poll::Pending;
         }
-        let mut connection = self.connection.lock();
+        let Self { connection, end, next_turn, turn_bytes, .. } = self.get_mut();
+        if next_turn.deadline() > Instant::now() {
+            ready!(next_turn.as_mut().poll(context));
+        }
+        let mut connection = connection.lock();
         let is_flaky = world::get()
             .network
             .lock()
@@ -347,15 +401,31 @@ impl AsyncWrite for Socket {
         if connection.is_broken {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        let (ends, pipe) = (connection.ends, &mut connection.pipes[self.end]);
-        if pipe.bytes >= BUFFER_BYTES {
+        let (ends, pipe) = (connection.ends, &mut connection.pipes[*end]);
+        let mut network = world::get().network.lock();
+        let wire = network.wire(ends[*end], ends[1 - *end]);
+        let travelling = wire.as_ref().map_or(0, |it| it.bytes_in(it.delay));
+        if pipe.bytes >= BUFFER_BYTES + travelling {
             pipe.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
         if !bytes.is_empty() {
+            let due = match wire {
+                None => Instant::now() + latency(),
+                Some(wire) => {
+                    bytes = &bytes[..bytes.len().min(wire.bytes_in(TURN))];
+                    let due = wire.send(bytes.len());
+                    *turn_bytes += bytes.len();
+                    if *turn_bytes >= wire.bytes_in(TURN) {
+                        *turn_bytes = 0;
+                        next_turn.set(sleep_until(wire.busy_until - TURN));
+                    }
+                    due
+                }
+            };
             // The bytes are encrypted, so their tail depends on all of them.
             world::get().record((ends, bytes.len(), bytes.last_chunk::<16>()));
-            pipe.push(Bytes::copy_from_slice(bytes));
+            pipe.push_due(Bytes::copy_from_slice(bytes), due);
             process::current().expect("only processes have sockets").machine.count(|work| {
                 work.sends += 1;
                 work.bytes_sent += bytes.len() as u64;

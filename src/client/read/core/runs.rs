@@ -3,6 +3,7 @@
 //! A *run* is a sequence of extents that are adjacent in both the file and a stripe. Snapshots keep
 //! the janitor from merging the extents of a disk image, so a run may have thousands of them.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -11,6 +12,8 @@ use crate::types::StripeRecord;
 
 /// The most unwanted bytes that a prefetch reads to save one request.
 const GAP_MAX: u32 = 64 << 10;
+/// A longer run is worth a request of its own.
+const FRAGMENT_MAX: u32 = 512 << 10;
 
 /// Joins the segments of each run. The segments must be consecutive in the file.
 pub(crate) fn join(mut segments: Vec<Segment>) -> Vec<Segment> {
@@ -45,6 +48,22 @@ pub(crate) fn cover(runs: &[Segment]) -> Vec<(&Arc<StripeRecord>, Range<u32>)> {
     ranges.into_iter().map(|(_, range)| range).collect()
 }
 
+/// Returns the short runs among `later` that a disk can read with the `needed` ones without a seek.
+pub(crate) fn followers<'a>(
+    needed: impl Iterator<Item = &'a Segment>,
+    mut later: Vec<Segment>,
+) -> Vec<Segment> {
+    let mut ends: HashSet<_> =
+        needed.filter_map(in_stripe).map(|(it, at)| (it.id, at.end)).collect();
+    later.retain(|run| {
+        let Some((stripe, at)) = in_stripe(run) else { return false };
+        let follows = at.end - at.start <= FRAGMENT_MAX && ends.remove(&(stripe.id, at.start));
+        ends.extend(follows.then_some((stripe.id, at.end)));
+        follows
+    });
+    later
+}
+
 fn in_stripe(segment: &Segment) -> Option<(&Arc<StripeRecord>, Range<u32>)> {
     let Source::Stripe(stripe, offset) = &segment.source else { return None };
     let length = u32::try_from(segment.range.end - segment.range.start).expect("it is in a stripe");
@@ -77,6 +96,13 @@ mod tests {
             [(1, 0, 4), (1, 4, 4), (1, 8, 2), (0, 0, 2), (1, 10, 4), (1, 15, 1), (2, 16, 4)];
         let runs = Vec::from_iter(join(segments(&parts)).into_iter().map(|run| run.range));
         assert_eq!(runs, [0..10, 10..12, 12..16, 16..17, 17..21]);
+    }
+
+    #[test]
+    fn only_short_neighbours_in_the_stripe_follow_a_run() {
+        let later = segments(&[(1, 4, 4), (2, 4, 4), (1, 8, 4), (1, 12, 1 << 20), (1, 0, 2)]);
+        let found = followers(segments(&[(1, 2, 2)]).iter(), later);
+        assert_eq!(Vec::from_iter(found.into_iter().map(|run| run.range)), [0..4, 8..12]);
     }
 
     #[test]

@@ -32,66 +32,88 @@ use bytes::Bytes;
 use super::run_buffer::RunBuffer;
 use crate::client::core::layers::{Layers, Source};
 use crate::client::core::{BLOCK64, block_start};
+use crate::env::is_small;
 use crate::types::limits::{BLOCK, STRIPE_BYTES_MAX};
 
 const RUN_MAX: u64 = STRIPE_BYTES_MAX as u64;
-/// Runs shorter than this are small, and wait to be packed with others. Longer runs are likely to
-/// fill a stripe.
-const SMALL: u64 = 1 << 20;
 static ZERO_BLOCK: [u8; BLOCK as usize] = [0; BLOCK as usize];
 
 #[derive(Debug)]
 pub(crate) struct Run {
     pub(crate) data: RunBuffer,
     pub(crate) born: Duration,
+    /// The length at which the run fills a stripe.
+    capacity: u64,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct WriteBuffer {
     runs: BTreeMap<u64, Run>,
     weight: Weight,
+    /// The capacity of new runs, which is a multiple of the block size.
+    pub(crate) stripe_bytes: u64,
+    /// The start of the run in which the latest write began, until the file is closed.
+    latest: Option<u64>,
 }
 
-/// The amount of dirty data: all bytes, the bytes in small runs, and the number of runs that fill a
-/// stripe.
+/// An amount of dirty data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Weight {
     pub(crate) bytes: u64,
-    pub(crate) small: u64,
+    /// The bytes in runs that a stream is still extending.
+    pub(crate) growing: u64,
+    /// The number of runs that fill a stripe.
     pub(crate) full: u64,
 }
 
 impl Run {
-    fn copy_of(bytes: &[u8], born: Duration) -> Self {
+    fn copy_of(bytes: &[u8], born: Duration, capacity: u64) -> Self {
         let mut data = RunBuffer::default();
         data.append(bytes);
-        Self { data, born }
+        Self { data, born, capacity }
+    }
+
+    fn length(&self) -> u64 {
+        self.data.len() as u64
+    }
+
+    fn is_full(&self) -> bool {
+        self.length() == self.capacity
+    }
+
+    fn weight(&self) -> Weight {
+        Weight { bytes: self.length(), growing: 0, full: self.is_full().into() }
     }
 }
 
 impl Weight {
-    fn of(length: u64) -> Self {
-        Self {
-            bytes: length,
-            small: if length < SMALL { length } else { 0 },
-            full: u64::from(length == RUN_MAX),
-        }
+    /// Replaces one file's part of a sum.
+    pub(crate) fn replace(&mut self, before: Self, now: Self) {
+        self.remove(before);
+        self.add(now);
     }
 
     fn add(&mut self, other: Self) {
         self.bytes += other.bytes;
-        self.small += other.small;
+        self.growing += other.growing;
         self.full += other.full;
     }
 
     fn remove(&mut self, other: Self) {
         assert!(
-            self.bytes >= other.bytes && self.small >= other.small && self.full >= other.full,
+            self.bytes >= other.bytes && self.growing >= other.growing && self.full >= other.full,
             "the buffer's weight must include every run"
         );
         self.bytes -= other.bytes;
-        self.small -= other.small;
+        self.growing -= other.growing;
         self.full -= other.full;
+    }
+}
+
+impl Default for WriteBuffer {
+    fn default() -> Self {
+        let (runs, weight) = Default::default();
+        Self { runs, weight, stripe_bytes: RUN_MAX, latest: None }
     }
 }
 
@@ -101,7 +123,24 @@ impl WriteBuffer {
     }
 
     pub(crate) fn weight(&self) -> Weight {
-        self.weight
+        let growing = self.growing().map_or(0, |run| run.end - run.start);
+        Weight { growing, ..self.weight }
+    }
+
+    /// Returns the range of the run that was written last, if it is likely to fill a stripe.
+    fn growing(&self) -> Option<Range<u64>> {
+        let (&start, run) = self.runs.get_key_value(&self.latest?)?;
+        (!is_small(run.length()) && !run.is_full()).then(|| start..start + run.length())
+    }
+
+    /// Returns true if a write at this offset begins in or right after the growing run.
+    pub(crate) fn continues_stream(&self, offset: u64) -> bool {
+        self.growing().is_some_and(|run| (run.start..=run.end).contains(&offset))
+    }
+
+    /// Records that no run will grow any more.
+    pub(crate) fn finish(&mut self) {
+        self.latest = None;
     }
 
     pub(crate) fn oldest(&self) -> Option<Duration> {
@@ -141,19 +180,21 @@ impl WriteBuffer {
             self.put(filled, &ZERO_BLOCK[..zeros], now);
         }
         self.put(offset, data, now);
+        // A write may spill into a new run. If that run counted as growing, such a stream would
+        // never wait for the backlog.
+        self.latest = self.run_before(offset + 1);
     }
 
     pub(crate) fn truncate(&mut self, size: u64) {
         for (_, run) in self.runs.split_off(&size) {
-            self.weight.remove(Weight::of(run.data.len() as u64));
+            self.weight.remove(run.weight());
         }
-        if let Some((&start, run)) = self.runs.iter_mut().next_back() {
-            let length = run.data.len() as u64;
-            if start + length > size {
-                self.weight.remove(Weight::of(length));
-                self.weight.add(Weight::of(size - start));
-                run.data.truncate(usize::try_from(size - start).expect("within a run"));
-            }
+        if let Some((&start, run)) = self.runs.iter_mut().next_back()
+            && start + run.length() > size
+        {
+            let before = run.weight();
+            run.data.truncate(usize::try_from(size - start).expect("within a run"));
+            self.weight.replace(before, run.weight());
         }
     }
 
@@ -172,7 +213,7 @@ impl WriteBuffer {
 
     /// Adds a run that overlaps no other.
     pub(super) fn insert(&mut self, start: u64, run: Run) {
-        self.weight.add(Weight::of(run.data.len() as u64));
+        self.weight.add(run.weight());
         self.runs.insert(start, run);
     }
 
@@ -182,12 +223,15 @@ impl WriteBuffer {
         else {
             return;
         };
-        if offset - start < head.data.len() as u64 {
+        if offset - start < head.length() {
             let kept = within(&(start..offset), start).end;
-            self.insert(offset, Run::copy_of(&head.data.as_ref()[kept..], head.born));
+            self.insert(
+                offset,
+                Run::copy_of(&head.data.as_ref()[kept..], head.born, head.capacity),
+            );
             // A truncated run keeps all its memory, so a short rest is copied instead.
             match kept < head.data.len() / 2 {
-                true => head = Run::copy_of(&head.data.as_ref()[..kept], head.born),
+                true => head = Run::copy_of(&head.data.as_ref()[..kept], head.born, head.capacity),
                 false => head.data.truncate(kept),
             }
         }
@@ -198,19 +242,20 @@ impl WriteBuffer {
         if self.weight.full == 0 {
             return None;
         }
-        let start = self.runs.iter().find(|(_, run)| run.data.len() as u64 == RUN_MAX)?.0;
+        let start = self.runs.iter().find(|(_, run)| run.is_full())?.0;
         self.take(*start)
     }
 
-    /// Takes the first run, or the first small one, if it is at most `bytes` long.
-    pub(crate) fn take_first(&mut self, bytes: u64, only_small: bool) -> Option<(u64, Run)> {
-        let length = |run: &Run| run.data.len() as u64;
-        let (&start, run) = self.runs.iter().find(|(_, run)| !only_small || length(run) < SMALL)?;
-        (length(run) <= bytes).then(|| self.take(start)).flatten()
+    /// Takes the first run if it is at most `bytes` long. With `only_finished`, skips the growing
+    /// run.
+    pub(crate) fn take_first(&mut self, bytes: u64, only_finished: bool) -> Option<(u64, Run)> {
+        let skipped = self.growing().filter(|_| only_finished).map(|run| run.start);
+        let (&start, run) = self.runs.iter().find(|(start, _)| Some(**start) != skipped)?;
+        (run.length() <= bytes).then(|| self.take(start)).flatten()
     }
 
     pub(crate) fn take_all(&mut self) -> Vec<(u64, Bytes)> {
-        let bytes: u64 = self.runs.values().map(|run| run.data.len() as u64).sum();
+        let bytes: u64 = self.runs.values().map(|run| run.length()).sum();
         assert_eq!(bytes, self.weight.bytes, "the buffer's weight must match its runs");
         self.weight = Weight::default();
         let runs = std::mem::take(&mut self.runs);
@@ -221,7 +266,7 @@ impl WriteBuffer {
     pub(crate) fn within(&self, range: Range<u64>) -> impl Iterator<Item = (u64, &[u8], Duration)> {
         let first = self.run_before(range.start).unwrap_or(range.start);
         self.runs.range(first..range.end).filter_map(move |(&start, run)| {
-            let part = start.max(range.start)..range.end.min(start + run.data.len() as u64);
+            let part = start.max(range.start)..range.end.min(start + run.length());
             (!part.is_empty())
                 .then(|| (part.start, &run.data.as_ref()[within(&part, start)], run.born))
         })
@@ -232,7 +277,7 @@ impl WriteBuffer {
         let range = layers.range();
         let first = self.run_before(range.start).unwrap_or(range.start);
         for (&start, run) in self.runs.range(first..range.end) {
-            layers.add(start..start + run.data.len() as u64, |part| {
+            layers.add(start..start + run.length(), |part| {
                 Source::Bytes(Bytes::copy_from_slice(&run.data.as_ref()[within(part, start)]))
             });
         }
@@ -240,10 +285,10 @@ impl WriteBuffer {
 
     fn take(&mut self, start: u64) -> Option<(u64, Run)> {
         let run = self.runs.remove(&start)?;
-        let length = run.data.len() as u64;
+        let length = run.length();
         assert!((1..=RUN_MAX).contains(&length), "a run must have data and fit in a stripe");
         assert!(self.runs.range(start..start + length).next().is_none(), "runs must not overlap");
-        self.weight.remove(Weight::of(length));
+        self.weight.remove(run.weight());
         Some((start, run))
     }
 
@@ -262,7 +307,7 @@ impl WriteBuffer {
         let free = usize::try_from(next - offset).unwrap_or(usize::MAX).min(data.len());
         let before = self.runs.range_mut(..=offset).next_back();
         if let Some((&start, run)) = before {
-            let length = run.data.len() as u64;
+            let length = run.length();
             let at = offset - start;
             if at < length {
                 let count = data.len().min(usize::try_from(length - at).expect("within a run"));
@@ -271,19 +316,19 @@ impl WriteBuffer {
                 run.born = run.born.min(now);
                 return count;
             }
-            if at == length && length < RUN_MAX {
-                let count = free.min(usize::try_from(RUN_MAX - length).expect("within a run"));
+            if at == length && !run.is_full() {
+                let count = free.min(usize::try_from(run.capacity - length).expect("within a run"));
+                let before = run.weight();
                 run.data.append(&data[..count]);
                 // Replayed data may be older than the run that it joins.
                 run.born = run.born.min(now);
-                self.weight.remove(Weight::of(length));
-                self.weight.add(Weight::of(length + count as u64));
+                self.weight.replace(before, run.weight());
                 return count;
             }
         }
         assert_eq!(offset % BLOCK64, 0, "a run must begin on a block boundary");
-        let count = free.min(usize::try_from(RUN_MAX).expect("fits"));
-        self.insert(offset, Run::copy_of(&data[..count], now));
+        let count = free.min(usize::try_from(self.stripe_bytes).expect("fits"));
+        self.insert(offset, Run::copy_of(&data[..count], now, self.stripe_bytes));
         count
     }
 
@@ -295,7 +340,7 @@ impl WriteBuffer {
     /// block.
     fn run_end(&self, offset: u64) -> Option<u64> {
         let (&start, run) = self.runs.range(..=offset).next_back()?;
-        let end = start + run.data.len() as u64;
+        let end = start + run.length();
         (offset < end).then(|| end.min(block_start(offset) + BLOCK64))
     }
 

@@ -1,5 +1,6 @@
 //! The write path's decision logic, without I/O. See [`client::core`](crate::client::core).
 
+pub(in crate::client) mod backlog;
 pub(in crate::client) mod budget;
 pub(in crate::client) mod buffer;
 pub(in crate::client) mod commit_queue;

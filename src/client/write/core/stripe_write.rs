@@ -17,11 +17,11 @@
 //! ```
 //!
 //! A shard is late if it has had no reply after max(250 ms, 8 × the median time of the stripe's
-//! finished shards). It is late one second after that median if its server has answered nothing at
-//! all in that second. While fewer than k' shards have finished, no shard is late, because all
-//! disks are busy. The same applies if the other servers keep other stripes waiting just as long
-//! ([`pace`](crate::client::core::pace)). The exception is a silent server that other stripes have
-//! already found to hang, because all of a stripe's servers may be cut off together.
+//! finished shards). It is late one second after that median if its server has neither answered
+//! nor accepted data in that second. While fewer than k' shards have finished, no shard is late,
+//! because all disks are busy. The same applies if the other servers keep other stripes waiting just
+//! as long ([`pace`](crate::client::core::pace)). The exception is a silent server that other stripes
+//! have already found to hang, because all of a stripe's servers may be cut off together.
 
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ pub(crate) trait Cluster {
     fn hangs(&self, server: ServerId, since: Duration) -> bool;
     /// Returns true if another stripe has found that the server hangs or fails.
     fn is_avoided(&self, server: ServerId) -> bool;
-    /// Returns true if the server has answered no call since that time.
+    /// Returns true if the server has neither answered a call nor accepted data since that time.
     fn is_silent(&self, server: ServerId, since: Duration) -> bool;
 }
 

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tokio_rustls::{TlsConnector, TlsStream};
 
 use super::errors::{CallError, ConnectError, Target};
-use super::link::{Duplex, Link, ReceiveError, Stream, buffered, encrypted};
+use super::link::{Duplex, Link, Progress, ReceiveError, Stream, buffered, encrypted};
 use super::{clock_step, hello, local, socket};
 use crate::crypto::{Credentials, Invited, Peer, Role};
 use crate::env::task;
@@ -181,6 +181,10 @@ impl Connection {
     /// Returns true if any reply has arrived since `time`.
     pub(super) fn heard_since(&self, time: Instant) -> bool {
         self.0.pending.heard_since(time)
+    }
+
+    pub(crate) fn progress(&self) -> Progress {
+        *self.0.link.progress.lock()
     }
 
     /// Returns true if both are clones of the same connection.

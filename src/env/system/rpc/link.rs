@@ -81,6 +81,15 @@ pub(super) struct Link {
     pump: Arc<Pump>,
     pump_waker: Waker,
     closed: watch::Sender<bool>,
+    pub(super) progress: Mutex<Progress>,
+}
+
+/// When a connection's long payloads last advanced. This tells a slow link from a hung peer.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Progress {
+    pub(crate) received: Option<Instant>,
+    /// When the socket accepted data after it had been full.
+    pub(crate) sent: Option<Instant>,
 }
 
 struct Io {
@@ -126,6 +135,7 @@ impl Link {
             pump_waker: Waker::from(Arc::clone(&pump)),
             pump,
             closed: watch::Sender::new(false),
+            progress: Mutex::default(),
         });
         task::spawn(Arc::clone(&link).run_pump());
         link
@@ -256,7 +266,12 @@ impl Link {
             return;
         };
         let mut context = Context::from_waker(&self.pump_waker);
-        if let Poll::Ready(Err(error)) = io.poll_send(&self.queue, &mut context) {
+        let full_since = io.full_since;
+        let outcome = io.poll_send(&self.queue, &mut context);
+        if full_since.is_some() && io.full_since != full_since {
+            self.progress.lock().sent = Some(Instant::now());
+        }
+        if let Poll::Ready(Err(error)) = outcome {
             drop(guard);
             log::debug!("a connection broke while sending: {error}");
             self.close();
@@ -270,6 +285,9 @@ impl Link {
             poll_fn(|context| self.poll_read(context, &mut unread)).await?;
             if unread.remaining() == before {
                 return Err(ReceiveError::Closed);
+            }
+            if unread.capacity() > SEND_INLINE_MAX {
+                self.progress.lock().received = Some(Instant::now());
             }
         }
         Ok(())

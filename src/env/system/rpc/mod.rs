@@ -54,6 +54,7 @@ pub use connection::Connection;
 pub use echo::serve_echo;
 pub(crate) use errors::{BindError, CallError, ConnectError};
 pub(crate) use limited_log::LimitedLog;
+pub(crate) use link::Progress;
 pub(crate) use listener::{Answer, Caller, Guest, Listener, Service};
 #[cfg(test)]
 pub(crate) use socket::DEAD_AFTER;

@@ -37,6 +37,7 @@ mod replacing;
 mod round_trips;
 mod servers;
 mod sharing;
+mod streams;
 mod tap;
 mod wal;
 mod writing;

@@ -69,7 +69,8 @@ async fn a_stream_is_stored_in_wide_stripes(client: &Client<'_>) {
     let data = content((9 << 20) + 4321);
     let ino = client.closed(&data).await;
     assert_eq!(client.saved(ino).size, data.len() as u64);
-    assert_eq!(client.widths(ino), [(2, 1); 2]);
+    // The first two stripes are short, because the rate is not known yet.
+    assert_eq!(client.widths(ino), [(2, 1); 3]);
     client.check(ino, &data).await;
 }
 

@@ -19,8 +19,9 @@ use bytes::Bytes;
 use crate::types::limits::BLOCK;
 use crate::types::{ShardIndex, StripeId};
 
-/// The most blocks in a prefetched run: 1 MiB.
-const RUN_MAX: u32 = 256;
+/// The most blocks in a prefetched run: 4 MiB. A hard disk would seek between the parts of a
+/// shard if they were requested separately.
+const RUN_MAX: u32 = 1024;
 /// If fewer than this many cached blocks lie between two missing ranges, they are fetched again
 /// with those ranges, because an extra call would cost more.
 const ISLAND: u32 = 16;

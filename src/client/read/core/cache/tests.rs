@@ -12,7 +12,7 @@ fn shard(stripe: u64) -> Shard {
 
 /// As long as asked; nothing looks into it.
 fn data(blocks: u32) -> Bytes {
-    static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
+    static ZEROS: [u8; 4 << 20] = [0; 4 << 20];
     Bytes::from_static(&ZEROS[..bytes(blocks)])
 }
 
@@ -43,12 +43,12 @@ fn a_range_splits_into_cached_pending_and_missing_parts() {
 #[test]
 fn nothing_is_claimed_twice_unless_it_failed() {
     let mut cache = Cache::new(8 * MIB);
-    let all = 0..300;
-    assert_eq!(cache.claim(shard(1), &all), Some(0..256));
-    assert_eq!(cache.claim(shard(1), &all), Some(256..300));
+    let all = 0..1100;
+    assert_eq!(cache.claim(shard(1), &all), Some(0..1024));
+    assert_eq!(cache.claim(shard(1), &all), Some(1024..1100));
     assert_eq!(cache.claim(shard(1), &all), None);
-    cache.failed(shard(1), 256);
-    assert_eq!(cache.claim(shard(1), &all), Some(256..300));
+    cache.failed(shard(1), 1024);
+    assert_eq!(cache.claim(shard(1), &all), Some(1024..1100));
 }
 
 #[test]
@@ -114,7 +114,7 @@ impl Reader {
     fn step(&mut self, cache: &mut Cache, size: u64) {
         let block = |offset: u64| u32::try_from(offset / u64::from(BLOCK)).expect("a short file");
         let range = self.at..self.at + (128 << 10);
-        let fetch = self.ahead.on_read(&range, size, cache.capacity());
+        let fetch = self.ahead.read(&range, size, cache.capacity());
         if let Some(fetch) = fetch {
             let blocks = block(fetch.start)..block(fetch.end);
             while let Some(claimed) = cache.claim(shard(self.file), &blocks) {
