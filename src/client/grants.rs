@@ -209,6 +209,8 @@ impl Grants {
         if wait.is_zero() || state.grant.is_recalled() {
             state.tenure.surrendered = Some(now);
             state.grant.recall();
+            // A write that waits for the backlog must proceed now.
+            file.changed.notify_waiters();
             task::spawn(grants.give_up(file));
         } else {
             task::spawn(async move {

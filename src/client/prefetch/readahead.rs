@@ -93,6 +93,11 @@ impl ReadAhead {
         })
     }
 
+    /// Undoes [`Self::take`] from this offset on.
+    pub(crate) fn put_back(&mut self, offset: u64) {
+        self.fetched = self.fetched.min(offset);
+    }
+
     /// Returns the next window size. While a stream reads half a window, all streams together may
     /// fetch slightly less than half of the capacity.
     fn window_for(&self, capacity: Capacity) -> u64 {

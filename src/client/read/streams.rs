@@ -79,7 +79,11 @@ impl Streams {
         {
             let Some((stream, file)) = next.0.upgrade().zip(next.1.upgrade()) else { continue };
             let Some(piece) = stream.lock().take(piece_bytes) else { continue };
-            queue.waiting.push_back(next);
+            // Only a read extends the extent map, and that read queues the stream again.
+            match file.state.lock().map.first_unknown(&piece) {
+                Some(unknown) => stream.lock().put_back(unknown),
+                None => queue.waiting.push_back(next),
+            }
             let horizon = stream.lock().wanted().clamp(piece.end, piece.end + 4 * limit);
             let claimed = self.claim(&file, &piece, horizon);
             if claimed.is_empty() {
