@@ -5,11 +5,10 @@ use std::time::Duration;
 const SAMPLES: usize = 32;
 /// A request is never late before this time.
 const HEDGE_MIN: Duration = Duration::from_millis(50);
-/// A request is always late after this time.
+/// A request is late after this time, unless that is less than twice the usual time.
 const HEDGE_MAX: Duration = Duration::from_millis(300);
-/// The bounds for a request whose server keeps sending.
-const SENDING_MIN: Duration = Duration::from_secs(1);
-const SENDING_MAX: Duration = Duration::from_secs(2);
+/// The longest wait for a silent server, and the shortest for one that keeps sending.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
 const LATE_FACTOR: u32 = 6;
 
 #[derive(Debug, Default)]
@@ -30,13 +29,14 @@ impl Latency {
 
     /// Returns how long to wait before also asking another server.
     pub(crate) fn hedge_after(&self) -> Duration {
-        (median(&self.recent) * LATE_FACTOR).clamp(HEDGE_MIN, HEDGE_MAX)
+        let usual = median(&self.recent);
+        (usual * LATE_FACTOR).clamp(HEDGE_MIN, (usual * 2).clamp(HEDGE_MAX, SILENCE_MAX))
     }
 
     /// Like [`Self::hedge_after`], while the server's data keeps arriving. The client's own link is
     /// probably full then, and decoding would need several times as much of it.
     pub(crate) fn hedge_sender_after(&self) -> Duration {
-        (median(&self.recent) * LATE_FACTOR).clamp(SENDING_MIN, SENDING_MAX)
+        (median(&self.recent) * LATE_FACTOR).max(SILENCE_MAX)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Connections to the storage servers.
 //!
-//! Large transfers have their own connection to each server, so that small calls do not wait behind
-//! megabytes in the sockets' buffers.
+//! Large puts and large gets each have their own connection to a server, so that no other call
+//! waits behind megabytes in the sockets' buffers.
 //!
 //! A connection is opened on first use, kept open, and reopened with exponential backoff. The
 //! client presents its tickets before the first request on each connection, and again whenever it
@@ -28,7 +28,9 @@ use crate::types::{Epoch, Incarnation, PlacementMap, ServerId};
 use crate::wire;
 use crate::wire::shards::{Refusal, Request, Response, ShardId};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A handshake takes three round trips, and each waits in the queue of a link that a copy fills.
+/// Callers turn to other servers much sooner if only this one is slow.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const PUT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,10 +48,17 @@ struct Server {
     id: ServerId,
     address: String,
     epoch: Epoch,
-    for_small: Mutex<Option<Open>>,
-    for_large: Mutex<Option<Open>>,
+    /// One for each kind of [`Traffic`].
+    connections: [Mutex<Option<Open>>; 3],
     /// Held while connecting.
     retry: tokio::sync::Mutex<Retry>,
+}
+
+#[derive(Clone, Copy)]
+enum Traffic {
+    Small,
+    LargePut,
+    LargeGet,
 }
 
 /// A connection, and the number of the last ticket set that was presented on it.
@@ -65,7 +74,7 @@ struct Call {
     incarnation: Incarnation,
     tickets: Arc<Tickets>,
     needs_ticket: bool,
-    is_small: bool,
+    traffic: Traffic,
     header: Vec<u8>,
     payload: Vec<Bytes>,
     timeout: Duration,
@@ -96,9 +105,9 @@ impl ServerLinks {
         let Some(server) = self.servers.lock().get(&server).map(Arc::clone) else {
             return futures::future::ready(Err(ShardError::Unreachable)).boxed();
         };
-        let bytes = match request {
-            Request::Get { count, .. } => u64::from(*count) * u64::from(BLOCK),
-            _ => payload.iter().map(|part| part.len() as u64).sum(),
+        let (bytes, if_large) = match request {
+            Request::Get { count, .. } => (u64::from(*count) * u64::from(BLOCK), Traffic::LargeGet),
+            _ => (payload.iter().map(|part| part.len() as u64).sum(), Traffic::LargePut),
         };
         let call = Call {
             server,
@@ -106,7 +115,7 @@ impl ServerLinks {
             incarnation: self.monitors.incarnation(),
             tickets: Arc::clone(&self.tickets),
             needs_ticket: *request != Request::Ping,
-            is_small: is_small(bytes),
+            traffic: if is_small(bytes) { Traffic::Small } else { if_large },
             header: wire::encode(request),
             payload,
             timeout,
@@ -130,7 +139,7 @@ impl Call {
     }
 
     async fn ask(&self) -> Result<(Response, Bytes), ShardError> {
-        let open = self.server.open(self.is_small, &self.credentials, self.incarnation).await?;
+        let open = self.server.open(self.traffic, &self.credentials, self.incarnation).await?;
         if self.needs_ticket && open.shown.load(Ordering::Acquire) < self.tickets.number() {
             self.show_tickets(&open).await?;
         }
@@ -174,16 +183,16 @@ impl Server {
     fn new(id: ServerId, address: String, epoch: Epoch) -> Self {
         let retry = Retry { not_before: Instant::now(), pause: RETRY_DELAY_MIN };
         let retry = tokio::sync::Mutex::new(retry);
-        Self { id, address, epoch, for_small: Mutex::default(), for_large: Mutex::default(), retry }
+        Self { id, address, epoch, connections: Default::default(), retry }
     }
 
     async fn open(
         &self,
-        is_small: bool,
+        traffic: Traffic,
         credentials: &Credentials,
         incarnation: Incarnation,
     ) -> Result<Open, ShardError> {
-        let kept = if is_small { &self.for_small } else { &self.for_large };
+        let kept = &self.connections[traffic as usize];
         let live = || kept.lock().clone().filter(|open| !open.connection.is_closed());
         if let Some(open) = live() {
             return Ok(open);
@@ -257,7 +266,7 @@ impl Shards for ServerLinks {
 
     fn progress(&self, server: ServerId) -> Progress {
         let server = self.servers.lock().get(&server).map(Arc::clone);
-        let kept = server.iter().flat_map(|server| [&server.for_small, &server.for_large]);
+        let kept = server.iter().flat_map(|server| &server.connections);
         let all = kept.filter_map(|kept| Some(kept.lock().as_ref()?.connection.progress()));
         all.fold(Progress::default(), |one, other| Progress {
             received: one.received.max(other.received),

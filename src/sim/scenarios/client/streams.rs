@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 use tokio::{join, select};
 
@@ -47,6 +48,12 @@ stories! { the_backlog_adapts_to_the_link_and_the_disks:
 stories! { all_kinds_of_writers_share_a_slow_link:
     unaligned_and_scattered_writes_are_limited_too,
     a_copy_of_small_files_and_a_stream_both_advance,
+}
+
+stories! { a_full_link_is_not_taken_for_a_hung_server:
+    a_long_queue_does_not_fail_a_handshake,
+    a_large_read_overtakes_a_copy,
+    slow_concurrent_reads_are_not_hedged,
 }
 
 stories! { some_writes_never_wait_for_the_backlog:
@@ -258,6 +265,35 @@ async fn a_copy_of_small_files_and_a_stream_both_advance(client: &Client<'_>) {
     };
     let streamed = client.copy_during(client.create().await.1, small_files).await;
     assert!((10 * MIB..40 * MIB).contains(&streamed), "{streamed} bytes");
+}
+
+async fn a_long_queue_does_not_fail_a_handshake(client: &Client<'_>) {
+    Link::plug(10, 600);
+    let (ino, _) = soon(client.synced(&content(100_000))).await;
+    assert_eq!(client.widths(ino), [(2, 1)]);
+    Link::plug(1000, 1);
+}
+
+async fn a_large_read_overtakes_a_copy(client: &Client<'_>) {
+    let handle = client.open(client.other().closed(&content(2 << 20)).await).await;
+    let link = Link::plug(50, 1);
+    let read = async {
+        sleep(link.stripe_time() * 3 / 2).await;
+        let took = time(client.read(handle, MIB, 1 << 20)).await;
+        assert!(took < link.time_of(2 * MIB), "{took:?}");
+    };
+    client.copy_during(client.create().await.1, read).await;
+    link.assert_sent_once(INCOMING, MIB);
+}
+
+/// The kernel keeps two reads of 1 MiB in flight.
+async fn slow_concurrent_reads_are_not_hedged(client: &Client<'_>) {
+    let handle = client.open(client.other().closed(&content(12 << 20)).await).await;
+    let link = Link::plug(10, 1);
+    let reads = stream::iter(0..12).map(|at| client.read(handle, at * MIB, 1 << 20));
+    client.read(handle, 0, READ_BYTES).await;
+    reads.buffered(2).count().await;
+    link.assert_sent_once(INCOMING, 12 * MIB);
 }
 
 async fn mapped_pages_and_recalled_files_do_not_wait(client: &Client<'_>) {
