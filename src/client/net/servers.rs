@@ -9,7 +9,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,13 +24,15 @@ use crate::crypto::{Credentials, Role};
 use crate::env::is_small;
 use crate::env::system::rpc::{CallError, Connection, Progress};
 use crate::types::limits::BLOCK;
-use crate::types::{Epoch, Incarnation, PlacementMap, ServerId};
+use crate::types::{Epoch, Incarnation, PlacementMap, ServerId, ServerState};
 use crate::wire;
 use crate::wire::shards::{Refusal, Request, Response, ShardId};
 
 /// A handshake takes three round trips, and each waits in the queue of a link that a copy fills.
 /// Callers turn to other servers much sooner if only this one is slow.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout for a server that the monitors miss too. Each unreadable file may wait this long.
+const ABSENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const PUT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,6 +50,7 @@ struct Server {
     id: ServerId,
     address: String,
     epoch: Epoch,
+    is_up: AtomicBool,
     /// One for each kind of [`Traffic`].
     connections: [Mutex<Option<Open>>; 3],
     /// Held while connecting.
@@ -183,7 +186,7 @@ impl Server {
     fn new(id: ServerId, address: String, epoch: Epoch) -> Self {
         let retry = Retry { not_before: Instant::now(), pause: RETRY_DELAY_MIN };
         let retry = tokio::sync::Mutex::new(retry);
-        Self { id, address, epoch, connections: Default::default(), retry }
+        Self { id, address, epoch, is_up: true.into(), connections: Default::default(), retry }
     }
 
     async fn open(
@@ -204,9 +207,9 @@ impl Server {
         if Instant::now() < retry.not_before {
             return Err(ShardError::Unreachable);
         }
-        let role = Role::Server;
-        let opened =
-            Connection::open(&self.address, credentials, role, incarnation, CONNECT_TIMEOUT).await;
+        let (role, is_up) = (Role::Server, self.is_up.load(Ordering::Relaxed));
+        let timeout = if is_up { CONNECT_TIMEOUT } else { ABSENT_CONNECT_TIMEOUT };
+        let opened = Connection::open(&self.address, credentials, role, incarnation, timeout).await;
         match opened {
             Ok((connection, _notices)) => {
                 let open = Open { connection, shown: Arc::default() };
@@ -285,6 +288,7 @@ impl Shards for ServerLinks {
                 let server = Server::new(entry.id, entry.address.clone(), entry.epoch);
                 servers.insert(entry.id, Arc::new(server));
             }
+            servers[&entry.id].is_up.store(entry.state == ServerState::Up, Ordering::Relaxed);
         }
     }
 }
