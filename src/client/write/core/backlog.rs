@@ -59,7 +59,10 @@ impl Backlog {
 
     fn limit(&self) -> u64 {
         let stripe = self.stripe_bytes();
-        rounded(self.flow.window(DRAIN_TIME), stripe).max(2 * stripe)
+        // A fast link would idle while one of two stripes is being filled, and the measured rate
+        // would then never earn a third.
+        let stripes_min = (self.flow.window(STRIPE_TIME) / stripe).clamp(2, 3);
+        rounded(self.flow.window(DRAIN_TIME), stripe).max(stripes_min * stripe)
     }
 
     fn bytes(&self) -> u64 {
@@ -153,6 +156,7 @@ mod tests {
         assert_eq!(after(1, 1, 1), (2, 4), "a small stripe is not measured");
         assert_eq!(after(1, 2, 520), (2, 4), "Wi-Fi");
         assert_eq!(after(1, 8, 108), (8, 24), "a gigabit link");
+        assert_eq!(after(1, 8, 135), (8, 24), "the same link, with pauses");
         assert_eq!(after(4, 2, 3000), (4, 12), "slow flushes");
     }
 
