@@ -1,4 +1,8 @@
 //! The notice with which `okapifs recover` replaces a cluster's group of monitors.
+//!
+//! The incarnation rises by a random step, so two attempts that do not know of each other use
+//! different stripe IDs. A notice that does not name a member's present recovery is a rival, and
+//! the member ignores it.
 
 use bincode::{Decode, Encode};
 

@@ -20,6 +20,9 @@
 //!
 //! The assertions check only values that this process supplies. A stored row may come from another
 //! process, and may be missing after the journal has overflowed.
+//!
+//! The daemon and its keeper pass the journal and their other descriptors over a socket pair
+//! without a name, so no other process can ask for them.
 
 pub(super) mod data;
 pub(crate) mod mutations;

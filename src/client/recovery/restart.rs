@@ -1,5 +1,10 @@
 //! Loads the state that an earlier process has left in the journal, and prepares its replay.
 //! `docs/internals/journal.md` lists the steps.
+//!
+//! If a daemon dies while it replays deferred operations one by one, the next daemon continues. It
+//! reports them as lost instead if the replay had lost something, if their session had not ended,
+//! or below level 5. A change that was requested before a loss and is still unanswered fails with
+//! EIO, even if it has a receipt.
 
 use std::sync::atomic::Ordering::SeqCst;
 

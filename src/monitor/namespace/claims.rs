@@ -8,6 +8,10 @@
 //! A volume without a source begins as filled. A provisional volume has no history or protection,
 //! so that it can be emptied and discarded. A copy also gets its quotas only when it is bound,
 //! because the reservations of buffered writes would keep a full source from fitting.
+//!
+//! Writable claims from snapshots are copies, because a stripe has one volume, one key and one
+//! quota. The monitors record that a volume is provisional, because users can edit a claim's
+//! annotations.
 
 use std::collections::BTreeMap;
 

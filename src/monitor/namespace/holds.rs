@@ -10,6 +10,9 @@
 //! A holder's mount shows only this volume, and opens every session through [`open_session`]. A
 //! closed session can change nothing, and a former holder gets no new one. So none of its writes
 //! can land after the next holder has started. Mounts without a hold are not affected.
+//!
+//! Fencing one volume inside a shared mount would be weaker: the kernel's dirty pages outlive a
+//! pod, and a replay that skips one volume's changes must also skip the later changes of others.
 
 use super::command::Outcome;
 use super::inodes::At;

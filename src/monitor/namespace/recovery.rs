@@ -5,6 +5,9 @@
 //! read-only until most servers follow it ([`followed`]). An old majority that still runs somewhere
 //! then has at most a minority of the servers, and a server that returns with a newer backup can
 //! still be taken into account by repeating the recovery.
+//!
+//! The new state takes over every revocation that any surviving state has. It ends all tokens and
+//! sessions, and replaces the ticket keys.
 
 use std::collections::BTreeSet;
 
