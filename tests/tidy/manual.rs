@@ -1,14 +1,19 @@
-//! Checks the links, paths and names in the manual. `src/cli/manual_tests.rs` checks its commands.
+//! Checks the manual's length, links, paths and names. `src/cli/manual_tests.rs` checks its
+//! commands.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::{collect, none};
 
+/// The limit on the words in all Markdown files below `docs/`. `CONTRIBUTING.md` states it too.
+const WORDS_MAX: usize = 52_000;
+
 /// Returns each page's path in the repository, and its text.
 fn pages() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut pages = vec!["README.md".to_owned(), "CONTRIBUTING.md".to_owned()];
+    let outside_docs = ["README.md", "CONTRIBUTING.md", "tests/guarantees.md"];
+    let mut pages = Vec::from(outside_docs.map(str::to_owned));
     for dir in ["docs", "docs/reference", "docs/internals"] {
         for entry in fs::read_dir(root.join(dir)).expect("docs can be read") {
             pages.push(format!("{dir}/{}", entry.expect("docs can be read").file_name().display()));
@@ -48,6 +53,29 @@ fn links_in_the_documentation_lead_somewhere() {
         }
     }
     none(problems);
+}
+
+/// Counts the words in the Markdown files at or below `path`.
+fn count_words(path: &Path) -> usize {
+    if path.is_dir() {
+        let entries = fs::read_dir(path).expect("docs can be read");
+        entries.map(|entry| count_words(&entry.expect("docs can be read").path())).sum()
+    } else if path.extension().is_some_and(|extension| extension == "md") {
+        fs::read_to_string(path).expect("pages are text").split_whitespace().count()
+    } else {
+        0
+    }
+}
+
+#[test]
+fn the_manual_stays_within_its_word_limit() {
+    let words = count_words(&Path::new(env!("CARGO_MANIFEST_DIR")).join("docs"));
+    assert!(
+        words <= WORDS_MAX,
+        "docs/ has {words} words, and the limit is {WORDS_MAX}. Remove facts that are repeated or \
+         that no reader needs, or move the details of a mechanism to its module's opening comment. \
+         Do not compress sentences or raise the limit."
+    );
 }
 
 #[test]
