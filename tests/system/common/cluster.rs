@@ -190,7 +190,7 @@ impl Cluster {
         }
         if leaders_killed() {
             cluster.wait_healthy();
-            // What takes long is to get on with its work in between.
+            // Long tests must make progress between elections, so they get longer pauses.
             let rest = if long() { 60 } else { 10 };
             cluster.kill_leaders(Duration::from_secs(rest), u64::from(std::process::id()));
         }
@@ -223,7 +223,8 @@ impl Cluster {
 
     /// Kills a server for good: nobody starts it until [`Self::relieve`].
     pub(crate) fn lose_server(&mut self, name: &str) {
-        // The number of servers is that of their configurations from now on.
+        // Omit `--servers` from now on, so that `up` starts only the servers that have a
+        // configuration.
         self.leave_open("--servers");
         let pid = self.server_pid(name);
         let config = self.root().join(name).join("server.toml");
@@ -259,7 +260,7 @@ impl Cluster {
         let before = fs::read_to_string(&path).expect("read");
         let others = before.lines().filter(|line| !line.starts_with(&format!("{key} =")));
         let lines: Vec<&str> = others.collect();
-        // At the top: what follows a table would belong to that.
+        // The key goes at the top, because a key that follows a TOML table belongs to that table.
         fs::write(&path, format!("{key} = {value}\n{}\n", lines.join("\n"))).expect("written");
     }
 
@@ -346,7 +347,7 @@ impl Cluster {
         fs::create_dir(&mountpoint).expect("made");
         self.others.push(mountpoint.clone());
         let options = format!("run_dir={},{options}", self.dir.path().display());
-        // Where the run files of all others are: it ends with them.
+        // Put the run file beside the cluster's own, so that this mount is killed with the cluster.
         let run_file = self.root().join(format!("run/mount-other{}.json", self.others.len()));
         let mut command = Command::new(&self.program);
         command.args(["mount", source]).arg(&mountpoint).args(["-o", &options]);
@@ -525,13 +526,13 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Else it would wait for monitors that are ended here.
+        // Stop the killer first, because it would wait for the monitors that are killed below.
         if let Some(killer) = self.killer.get_mut().ok().and_then(Option::take) {
             killer.end();
         }
         if std::thread::panicking() {
             print_logs(&self.root());
-            // Mounts without an agent log there.
+            // Mounts without an agent log to the scratch directory, so print those logs too.
             print_logs_in(self.scratch());
         }
         kill_all(|| [self.pids(), pids_in(self.scratch())].concat());
@@ -549,9 +550,8 @@ pub(crate) fn install(dir: &Path, write: impl FnOnce(&Path) -> std::io::Result<(
     let (written, unfinished) = (dir.join("okapifs.written"), dir.join("okapifs.new"));
     let program = dir.join("okapifs");
     write(&written).expect("written");
-    // Not what this process has written: another test may be starting a program at that moment,
-    // which has the file open for writing until it runs, and as long as anybody has, nothing can be
-    // started from it.
+    // Install a copy that `cp` has written. A child that another test has just forked may still
+    // have our own file open for writing, and executing that file would then fail with ETXTBSY.
     success(Command::new("cp").arg("-p").args([&written, &unfinished]));
     fs::rename(unfinished, &program).expect("installed");
     program
@@ -569,8 +569,8 @@ fn print_logs_in(dir: &Path) {
     for log in logs.filter(|log| log.file_name().to_string_lossy().contains(".log")) {
         let text = fs::read_to_string(log.path()).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
-        // If the output is closed, as with `| head`, a panic would end the test program and leave
-        // its clusters behind.
+        // Ignore write errors. If the output is closed, as with `| head`, a panic would end the
+        // test program and leave its clusters behind.
         writeln!(out, "--- {}", log.path().display()).ok();
         for line in &lines[lines.len().saturating_sub(20)..] {
             writeln!(out, "    {line}").ok();
@@ -613,7 +613,7 @@ pub(crate) fn pids_in(dir: &Path) -> Vec<u32> {
     let processes = fs::read_dir("/proc").expect("there is /proc").flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let names_it = |pid: &u32| {
-        // One that has ended meanwhile has no command line.
+        // A process that has just exited has no command line, so a failed read means no match.
         let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         is_okapifs(*pid) && String::from_utf8_lossy(&command).contains(&dir)
     };
@@ -656,7 +656,7 @@ pub(crate) fn send(pid: u32, signal: i32) {
 /// Whether a living process is one of ours: a test never signals a stranger.
 pub(crate) fn is_okapifs(pid: u32) -> bool {
     let program = fs::read_link(format!("/proc/{pid}/exe"));
-    // The directory does not count: fsx and the tests themselves may be in one of that name.
+    // Check only the file name, because fsx and the tests may be in a directory named `okapifs`.
     let program = program.unwrap_or_default();
     program.file_name().is_some_and(|name| name.to_string_lossy().contains("okapifs"))
 }
