@@ -39,8 +39,8 @@ pub(super) struct Arguments {
 
     /// Restore the state at this time: 14:05, yesterday, "2 hours ago", "2026-12-20 18:00" (local
     /// time).
-    #[arg(long, value_name = "WHEN", value_parser = when::parse)]
-    at: Option<SystemTime>,
+    #[arg(long, value_name = "WHEN", value_parser = parse_time)]
+    at: Option<(String, SystemTime)>,
 
     /// Restore the state in this snapshot (`ls .snapshot`).
     #[arg(long, value_name = "NAME")]
@@ -60,8 +60,13 @@ pub(super) struct Arguments {
     json: bool,
 }
 
+/// Keeps the text too, because it may be the name of a snapshot.
+fn parse_time(typed: &str) -> Result<(String, SystemTime), String> {
+    Ok((typed.trim().to_owned(), when::parse(typed)?))
+}
+
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
-    if let Some(at) = arguments.at {
+    if let Some((_, at)) = arguments.at {
         print::note(format_args!("as of {}", local(at)));
     }
     let is_ended = Arc::new(AtomicBool::new(false));
@@ -121,7 +126,8 @@ fn restore(
     is_ended: &AtomicBool,
 ) -> Result<Report, restore::Error> {
     let snapshot = arguments.snapshot.as_deref().map(When::Snapshot);
-    let when = arguments.at.map(When::At).or(snapshot).unwrap_or(When::Before);
+    let at = arguments.at.as_ref().map(|(typed, at)| When::typed(typed, *at, path, &Dir::open));
+    let when = at.or(snapshot).unwrap_or(When::Before);
     let mode = if arguments.rollback { Mode::Rollback } else { Mode::Missing };
     let status = print::Status::new();
     let progress = |progress: Progress| match progress {

@@ -16,11 +16,13 @@ use serde_json::{Value, json};
 
 use crate::common::cluster::{Cluster, text};
 use crate::common::files::Random;
+use crate::common::mounts::shell;
 use crate::common::runner::tests;
 use crate::common::{wait_for, wait_until};
 
 tests![
     a_protected_volume_survives_ransomware,
+    a_snapshots_name_given_as_a_time_selects_that_snapshot,
     the_volume_that_causes_a_shortage_pays_for_it,
     named_snapshots_do_not_change_the_history,
     a_volume_without_history_is_removed_at_once,
@@ -159,6 +161,25 @@ fn a_protected_volume_survives_ransomware() {
     assert!(listed(&cluster, "snapshot", "/v").iter().all(|one| one["protected"] == false));
     assert!(cluster.events().contains("has lifted its protection"));
     cluster.assert_clean();
+}
+
+fn a_snapshots_name_given_as_a_time_selects_that_snapshot() {
+    let cluster = Cluster::new(3, 2, 1);
+    cluster.without_history();
+    let mut attempt = 0;
+    let (volume, name) = wait_for("two snapshots are from one second", SOON, || {
+        attempt += 1;
+        let volume = create_volume(&cluster, &format!("v{attempt}"), &[]);
+        shell(&volume, "echo old > file; sync file");
+        set(&cluster, &volume, &["--history", "1d"]);
+        shell(&volume, "echo new > file");
+        set(&cluster, &volume, &["--protect", "1d"]);
+        let snapshots = listed(&cluster, "snapshot", &format!("/v{attempt}"));
+        let name = snapshots[0]["name"].as_str().expect("a name").to_owned();
+        (snapshots[0]["time"] == snapshots[1]["time"]).then_some((volume, name))
+    });
+    cluster.have_done(&["restore", utf8(&volume), "--at", &name, "--rollback"]);
+    assert_eq!(shell(&volume, "cat file"), "old\n");
 }
 
 fn the_volume_that_causes_a_shortage_pays_for_it() {

@@ -42,6 +42,18 @@ pub(crate) enum When<'a> {
     Snapshot(&'a str),
 }
 
+impl<'a> When<'a> {
+    /// Returns the time `at`, unless it was typed as the name of an automatic snapshot that shows
+    /// the path. If two snapshots are from the same second, the times in their names select other
+    /// versions than theirs.
+    pub(crate) fn typed(text: &'a str, at: SystemTime, path: &Path, open: Open<'_>) -> Self {
+        match Place::in_snapshot(path, text, open) {
+            Ok((_, snapshot)) if snapshot.is_automatic() => Self::Snapshot(text),
+            _ => Self::At(at),
+        }
+    }
+}
+
 /// Where the wanted version comes from.
 enum Origin {
     Snapshot(Snapshot),
