@@ -7,13 +7,13 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::cluster::{success, text};
+use crate::common::cluster::success;
+use crate::common::disks::{shut_down, unmount};
 use crate::common::files::Random;
 use crate::common::mounts::shell;
 use crate::common::nodes::{Machines, SLOW};
 use crate::common::programs::{Programs, Waits};
 use crate::common::runner::{only_if_long, tests};
-use crate::common::tools::need;
 use crate::common::wait_until;
 
 tests![
@@ -218,19 +218,6 @@ fn write_synced(path: &Path, data: &[u8]) {
     let mut file = File::create(path).expect("created");
     file.write_all(data).expect("written");
     file.sync_all().expect("synced");
-}
-
-/// Makes every read and write fail with EIO. On XFS, `stat` fails too.
-fn shut_down(disk: &str) {
-    need(&["xfs_io"]);
-    success(Command::new("xfs_io").args(["-x", "-c", "shutdown", disk]));
-}
-
-fn unmount(disk: &str) {
-    wait_until("the disk is unmounted", SLOW, || {
-        let output = Command::new("umount").arg(disk).output().expect("umount can be run");
-        if output.status.success() { Ok(()) } else { Err(text(&output)) }
-    });
 }
 
 fn remove_when_rebuilt(machines: &Machines, server: &str) {

@@ -70,6 +70,7 @@ mod threads;
 mod upgrade;
 mod volumes;
 mod wal;
+mod year;
 
 use std::process::ExitCode;
 
@@ -78,6 +79,7 @@ use common::runner::{Test, run};
 /// All tests, in the order in which they begin: what takes longest first, so that nothing waits for
 /// it in the end.
 const TESTS: &[(&str, &[Test])] = &[
+    ("year", year::TESTS),
     ("slow_monitors", slow_monitors::TESTS),
     ("dead_disks", dead_disks::TESTS),
     ("monitor_disks", monitor_disks::TESTS),

@@ -662,7 +662,7 @@ fn two_releases_work_in_one_cluster(commit: &str, level: u64) {
 }
 
 /// Builds a released program from this repository's history, once, and keeps it in the cache.
-fn released_program(commit: &str) -> PathBuf {
+pub(crate) fn released_program(commit: &str) -> PathBuf {
     only_if_long("building the released program takes minutes");
     let root = cache_dir().join("released");
     fs::create_dir_all(&root).expect("made");

@@ -1,13 +1,14 @@
-//! Disks that a test can fill up or make unwritable.
+//! Disks that a test can fill up, make unwritable, or switch off.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use super::cluster::success;
+use super::cluster::{success, text};
+use super::nodes::SLOW;
 use super::tools::need;
-use super::wait_for;
+use super::{wait_for, wait_until};
 
 /// A small filesystem of its own in the place of a directory; gone with this value.
 pub(crate) struct SmallDisk(PathBuf);
@@ -26,10 +27,10 @@ impl SmallDisk {
     }
 
     /// Mounts a new filesystem on a loop device, whose image is freed when it is unmounted.
-    pub(crate) fn formatted(dir: &Path, filesystem: &str) -> Self {
+    pub(crate) fn formatted(dir: &Path, filesystem: &str, mib: u64) -> Self {
         let (mkfs, image) = (format!("mkfs.{filesystem}"), dir.with_extension("image"));
         need(&[&mkfs]);
-        fs::File::create(&image).and_then(|file| file.set_len(4 << 30)).expect("created");
+        fs::File::create(&image).and_then(|file| file.set_len(mib << 20)).expect("created");
         success(Command::new(mkfs).arg("-q").arg(&image));
         success(Command::new("mount").args(["-o", "loop"]).args([&image, dir]));
         fs::remove_file(image).expect("removed");
@@ -63,6 +64,30 @@ impl SmallDisk {
     pub(crate) fn clear(&self) {
         drop(fs::remove_file(self.0.join("ballast")));
     }
+}
+
+/// Discards all unsynced writes, and makes every later read and write fail with EIO. On XFS, `stat`
+/// fails too.
+pub(crate) fn shut_down(disk: &str) {
+    need(&["xfs_io"]);
+    success(Command::new("xfs_io").args(["-x", "-c", "shutdown", disk]));
+}
+
+/// Unmounts a disk as soon as no process uses it.
+pub(crate) fn unmount(disk: &str) {
+    wait_until("the disk is unmounted", SLOW, || {
+        let output = Command::new("umount").arg(disk).output().expect("umount can be run");
+        if output.status.success() { Ok(()) } else { Err(text(&output)) }
+    });
+}
+
+/// Mounts a formatted disk again, as a boot does. This ends a [`shut_down`].
+pub(crate) fn remount(disk: &str) {
+    let device = success(Command::new("findmnt").args(["-no", "SOURCE", disk]));
+    // The kernel frees the loop device and its image when their last user is gone.
+    let _user = fs::File::open(device.trim()).expect("opened");
+    unmount(disk);
+    success(Command::new("mount").args([device.trim(), disk]));
 }
 
 /// A directory in which nothing can be opened for writing any more, as on a filesystem that has met

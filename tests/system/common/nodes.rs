@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::cluster::{OKAPIFS, need_fuse, pids_in, pids_of, print_logs, success, text};
+use super::cluster::{OKAPIFS, need_fuse, pids_in, pids_of, print_logs, send, success, text};
 use super::daemons::{abort_mounts_in, keepers_in, kill_all};
 use super::disks::SmallDisk;
 use super::net::Net;
@@ -69,10 +69,14 @@ impl Machines {
         self.namespaces.as_ref().expect("the machines are in namespaces")
     }
 
-    fn okapifs(&self, number: usize) -> Command {
+    /// Returns a command that runs on a machine. It uses the program that is installed in
+    /// [`Self::programs`], or else the tested one.
+    pub(crate) fn okapifs(&self, number: usize) -> Command {
+        let installed = self.programs(number).join("okapifs");
+        let program = if installed.exists() { &installed } else { Path::new(OKAPIFS) };
         let mut command = match &self.namespaces {
-            Some(net) => net.command(number, OKAPIFS),
-            None => Command::new(OKAPIFS),
+            Some(net) => net.command(number, program),
+            None => Command::new(program),
         };
         let path = std::env::var("PATH").expect("it is set");
         command.env("PATH", format!("{}:{path}", self.programs(number).display()));
@@ -101,10 +105,15 @@ impl Machines {
 
     /// Mounts a new disk with that filesystem, and returns its mountpoint.
     pub(crate) fn format_disk(&mut self, name: &str, filesystem: &str) -> String {
+        self.format_disk_of(name, filesystem, 4096)
+    }
+
+    /// Like [`Self::format_disk`], for a disk of this size.
+    pub(crate) fn format_disk_of(&mut self, name: &str, filesystem: &str, mib: u64) -> String {
         need_fuse();
         let dir = self.scratch().join(name);
         fs::create_dir_all(&dir).expect("created");
-        self.disks.push(SmallDisk::formatted(&dir, filesystem));
+        self.disks.push(SmallDisk::formatted(&dir, filesystem, mib));
         dir.display().to_string()
     }
 
@@ -172,6 +181,19 @@ impl Machines {
         self.agents[number - 1] = Some(agent);
     }
 
+    /// Restarts only the agent of a machine, as `systemctl restart okapifs-agent` does.
+    pub(crate) fn restart_agent(&mut self, number: usize) {
+        let mut agent = self.agents[number - 1].take().expect("it was started");
+        send(agent.id(), libc::SIGTERM);
+        agent.wait().expect("it ends");
+        self.start(number);
+        let pid = self.agents[number - 1].as_ref().map(Child::id);
+        wait_for("the agent is ready", SLOW, || {
+            let file = fs::read(self.home(number).join("run/agent.json")).ok()?;
+            (serde_json::from_slice::<Value>(&file).ok()?["pid"] == pid?).then_some(())
+        });
+    }
+
     /// Pulls the plug of a machine.
     pub(crate) fn kill(&mut self, number: usize) {
         let home = self.home(number);
@@ -206,7 +228,7 @@ impl Machines {
         mountpoint
     }
 
-    fn mountpoint(&self, number: usize) -> PathBuf {
+    pub(crate) fn mountpoint(&self, number: usize) -> PathBuf {
         self.scratch().join(format!("mnt{number}"))
     }
 
@@ -215,6 +237,16 @@ impl Machines {
         let (is_done, said) = self.run(number, words);
         assert!(is_done, "{words:?}: {said}");
         said
+    }
+
+    /// Runs a mirror on a machine, as soon as no scheduled run is in the way.
+    pub(crate) fn mirror(&self, number: usize, source: &Path, copy: &Path, flags: &[&str]) {
+        let [source, copy] = [source, copy].map(|path| path.to_str().expect("UTF-8"));
+        wait_until("the mirror runs", SLOW, || {
+            let (is_done, said) = self.run(number, &[&["mirror", source, copy], flags].concat());
+            assert!(is_done || said.contains("another run"), "{said}");
+            if is_done { Ok(()) } else { Err(said) }
+        });
     }
 
     /// Waits until `okapifs status` on a machine says something, and returns all that it said.

@@ -14,6 +14,8 @@
 //! that the test is blocked in.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
 use std::panic::{catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -162,6 +164,21 @@ pub(crate) fn assert_may_skip(why: &str) {
 pub(crate) fn only_if_long(why: &str) {
     if !long() {
         resume_unwind(Box::new(Ignored(format!("needs --long: {why}"))));
+    }
+}
+
+/// Returns the seeds that an environment variable selects, as `7` or `0..40`. Without the variable,
+/// the test needs `--long`, and gets `count` random seeds.
+pub(crate) fn seeds(variable: &str, count: u64) -> Range<u64> {
+    let Ok(text) = std::env::var(variable) else {
+        only_if_long(&format!("{count} seeds take many minutes"));
+        let first = RandomState::new().hash_one(()) >> 32;
+        return first..first + count;
+    };
+    let number = |text: &str| text.parse::<u64>().expect("write the seeds as 7 or 0..40");
+    match text.split_once("..") {
+        Some((first, end)) => number(first)..number(end),
+        None => number(&text)..number(&text) + 1,
     }
 }
 

@@ -21,8 +21,6 @@ mod world;
 
 use std::env;
 use std::fs::{self, File};
-use std::hash::{BuildHasher, RandomState};
-use std::ops::Range;
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
@@ -33,7 +31,7 @@ use crate::common::cluster::{OKAPIFS, need_fuse, success};
 use crate::common::daemons::need_resend;
 use crate::common::net::Net;
 use crate::common::record;
-use crate::common::runner::{only_if_long, runs_in, tests};
+use crate::common::runner::{runs_in, seeds, tests};
 use crate::common::tested::need_marks;
 
 tests![programs_notice_no_fault];
@@ -44,7 +42,7 @@ const SEEDS: &str = "OKAPIFS_MOUNT_SEEDS";
 pub(crate) const ISOLATED_SEED: &str = "OKAPIFS_TEST_ISOLATED_SEED";
 
 fn programs_notice_no_fault() {
-    let seeds = seeds();
+    let seeds = seeds(SEEDS, 40);
     need_fuse();
     need_resend();
     need_marks();
@@ -52,19 +50,6 @@ fn programs_notice_no_fault() {
     drop(Net::new(0));
     let failed: Vec<u64> = seeds.filter(|seed| !passes(*seed)).collect();
     assert!(failed.is_empty(), "seeds {failed:?} failed: set {SEEDS} to repeat one");
-}
-
-fn seeds() -> Range<u64> {
-    let Ok(text) = env::var(SEEDS) else {
-        only_if_long("40 seeds take a quarter of an hour or more");
-        let first = RandomState::new().hash_one(()) >> 32;
-        return first..first + 40;
-    };
-    let number = |text: &str| text.parse::<u64>().expect("write the seeds as 7 or 0..40");
-    match text.split_once("..") {
-        Some((first, end)) => number(first)..number(end),
-        None => number(&text)..number(&text) + 1,
-    }
 }
 
 /// Runs a seed, unless it has passed before. If it fails, prints its plan, its calls and the ends

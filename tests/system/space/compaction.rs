@@ -61,7 +61,7 @@ fn a_server_deletes_small_shards_on_a_full_btrfs() {
     fs::rename(&dir, &before).expect("renamed");
     fs::create_dir(&dir).expect("created");
     // The cluster is dropped before its disk.
-    let (_disk, cluster) = (SmallDisk::formatted(&dir, "btrfs"), cluster);
+    let (_disk, cluster) = (SmallDisk::formatted(&dir, "btrfs", 4096), cluster);
     success(Command::new("cp").arg("-a").arg(before.join(".")).arg(&dir));
     cluster.up();
     let content = Random::new(1).bytes(FILE_BYTES);

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::common::cluster::{need_fuse, success};
 use crate::common::files::Random;
 use crate::common::nodes::{Machines, SLOW};
 use crate::common::runner::{long, tests};
-use crate::common::{wait_for, wait_until};
+use crate::common::wait_for;
 
 tests![unequal_machines_fill_up_twice_and_lose_nothing];
 
@@ -24,7 +24,7 @@ fn unequal_machines_fill_up_twice_and_lose_nothing() {
     let mut machines = start([300, 600, 900].map(|mib| (mib << 20) / divisor));
     let (mountpoint, copy) = (machines.mount(1), machines.scratch().join("copy"));
     let mut files = Files::new(mountpoint.join("files"), (20 << 20) / divisor);
-    mirror(&machines, &files.dir, &copy, &["--every", "10s"]);
+    machines.mirror(1, &files.dir, &copy, &["--every", "10s"]);
 
     let promised = available_bytes(&mountpoint);
     let written = files.fill();
@@ -49,7 +49,7 @@ fn unequal_machines_fill_up_twice_and_lose_nothing() {
     }
 
     files.assert_intact();
-    mirror(&machines, &files.dir, &copy, &[]);
+    machines.mirror(1, &files.dir, &copy, &[]);
     let mut diff = Command::new("diff");
     success(diff.args(["-r", "--exclude=.okapifs-mirror"]).args([&files.dir, &copy]));
     assert!(!machines.home(1).join("run/parked").exists(), "accepted data was parked");
@@ -95,16 +95,6 @@ fn reboot(machines: &mut Machines, number: usize) {
     });
     machines.start(number);
     machines.wait_for(witness, &MONITORS, 3);
-}
-
-/// Runs the mirror as soon as no scheduled run is in the way.
-fn mirror(machines: &Machines, source: &Path, copy: &Path, flags: &[&str]) {
-    let [source, copy] = [source, copy].map(|path| path.to_str().expect("UTF-8"));
-    wait_until("the mirror runs", SLOW, || {
-        let (is_done, said) = machines.run(1, &[&["mirror", source, copy], flags].concat());
-        assert!(is_done || said.contains("another run"), "{said}");
-        if is_done { Ok(()) } else { Err(said) }
-    });
 }
 
 /// One in this many files is large.
