@@ -26,7 +26,7 @@ use super::net::monitors::MonitorLink;
 use super::net::servers::ServerLinks;
 use super::read::blocks::Blocks;
 use super::read::reader::Reader;
-use super::recovery::{self, Recovery};
+use super::reconnect::{self, Reconnector};
 use super::session::Session;
 use super::write::flusher::Flusher;
 use super::write::lost_found::LostFound;
@@ -175,9 +175,9 @@ impl Fs {
             () = self.is_stalled() => {
                 let unsaved = self.session.deferred.lock().stop();
                 for unsaved in unsaved.iter().filter(|unsaved| unsaved.step.parent().is_some()) {
-                    log::error!("{} may be lost", recovery::described(&unsaved.step));
+                    log::error!("{} may be lost", reconnect::described(&unsaved.step));
                 }
-                if !self.recovery.is_loaded() {
+                if !self.reconnector.is_loaded() {
                     park(self.journal(), &self.config.run_dir, &self.config.mountpoint);
                 }
                 let trouble = self.grants.keep_all(self.files.all()).await;
@@ -306,9 +306,9 @@ impl Fs {
         task::spawn(Arc::clone(leases).evict(Arc::clone(&session), Arc::clone(&files)));
         let locks = Locks::new(Arc::clone(&session), Arc::clone(&files));
         task::spawn(Arc::clone(&locks.waits).keep());
-        let loans = Mutex::new(recovery::Loans::new(&session.journal));
+        let loans = Mutex::new(reconnect::Loans::new(&session.journal));
         let (inheritance, is_loading) = Default::default();
-        let recovery = Arc::new(Recovery {
+        let reconnector = Arc::new(Reconnector {
             session,
             files,
             flusher,
@@ -318,10 +318,10 @@ impl Fs {
             inheritance,
             is_loading,
         });
-        let fs = Self::new(config, memory, &recovery, reader, counts);
-        task::spawn(handle_notices(notices, Arc::clone(&recovery), Arc::clone(&fs.activity)));
-        task::spawn(Arc::clone(&recovery).forget_lost_sessions(lost));
-        task::spawn(sender::run(recovery));
+        let fs = Self::new(config, memory, &reconnector, reader, counts);
+        task::spawn(handle_notices(notices, Arc::clone(&reconnector), Arc::clone(&fs.activity)));
+        task::spawn(Arc::clone(&reconnector).forget_lost_sessions(lost));
+        task::spawn(sender::run(reconnector));
         Arc::new(fs)
     }
 
@@ -456,10 +456,10 @@ pub(super) async fn follow_placement(session: Arc<Session>, shards: Arc<dyn Shar
 
 async fn handle_notices(
     mut notices: mpsc::UnboundedReceiver<Notice>,
-    parts: Arc<Recovery>,
+    parts: Arc<Reconnector>,
     activity: Arc<Activity>,
 ) {
-    let Recovery { session, files, grants, locks, .. } = &*parts;
+    let Reconnector { session, files, grants, locks, .. } = &*parts;
     while let Some(notice) = notices.recv().await {
         match notice {
             Notice::Recall(mut inos) => {

@@ -192,7 +192,7 @@ impl Janitor {
     async fn open(&mut self) -> Result<Rewriter, Refusal> {
         let monitors = Arc::clone(&self.link) as Arc<dyn Monitors>;
         let clock = Arc::new(SystemClock::new());
-        // The janitor has nothing to recover when it loses a session.
+        // The janitor has nothing to replay when it loses a session.
         let (session, _) = Session::open(
             Arc::clone(&monitors),
             clock,

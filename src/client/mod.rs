@@ -14,8 +14,8 @@
 //! | deferred metadata operations | `deferred_ops` |
 //! | changes that share another task's request | `follower` |
 //! | predictors of access | `prefetch` |
-//! | the loss of a session | `core::contact` (diagram), `session`, `recovery` |
-//! | the state that survives a crash or an upgrade | `journal`, `recovery::restart` |
+//! | the loss of a session | `core::contact` (diagram), `session`, `reconnect` |
+//! | the state that survives a crash or an upgrade | `journal`, `reconnect::restart` |
 //! | file locks (flock and fcntl) | `locks` |
 //! | reports for `okapifs who` and `okapifs top` | `activity` |
 //! | connections | `net` |
@@ -51,7 +51,7 @@ pub(crate) mod net;
 mod prefetch;
 mod read;
 mod recalls;
-mod recovery;
+mod reconnect;
 mod session;
 mod snapshot_dir;
 pub(crate) mod write;

@@ -57,10 +57,10 @@ impl Adapter {
             // Dropping the work answers with EIO, so the failure must be recorded first.
             let mut work = Box::pin(call(Arc::clone(&my), reply));
             async move {
-                let recovered = async { Box::pin(my.fs.session.when_recovered()).await };
+                let reconnected = async { Box::pin(my.fs.session.when_reconnected()).await };
                 if question
                     .call
-                    .run(subject.kind == Kind::Lock, recovered, &mut work)
+                    .run(subject.kind == Kind::Lock, reconnected, &mut work)
                     .await
                     .is_err()
                 {

@@ -145,7 +145,7 @@ impl MemberTask {
         loop {
             membership.report_reaped(self.reaper.take_deleted());
             if membership.are_losses_acknowledged() {
-                self.shared.unlisted.lock().recovered(self.shared.store.take_recovered());
+                self.shared.unlisted.lock().regained(self.shared.store.take_regained());
             }
             membership.report_lost(self.shared.store.take_lost());
             let (restored, unrestored) = self.rebuilder.take_done();

@@ -35,7 +35,7 @@ impl UnlistedPuts {
     }
 
     /// Makes these shards due at once. The monitors count them as lost until they are listed.
-    pub(super) fn recovered(&mut self, shards: Vec<ShardId>) {
+    pub(super) fn regained(&mut self, shards: Vec<ShardId>) {
         self.this_round.extend(shards);
     }
 

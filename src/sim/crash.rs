@@ -138,7 +138,7 @@ impl Serving {
                 let fs = serving.fs.lock().upgrade().expect("a live daemon has a client");
                 let call = fs.session.requests.arrive(unique);
                 let work = Box::pin(async { work(Arc::clone(&fs)).await });
-                let outcome = call.run(false, fs.session.when_recovered(), work).await;
+                let outcome = call.run(false, fs.session.when_reconnected(), work).await;
                 if !may_be_killed() {
                     outcome.iter().for_each(|_| check_journal(&fs));
                     serving.has_recorded_loss.store(fs.session.losses().count() > 0, Relaxed);

@@ -15,7 +15,7 @@ use super::checker::Checker;
 use super::cluster::{Cluster, Mount};
 use super::crash::Thread;
 use crate::client::Fs;
-use crate::env::sim::marks::{DATA_PARKED, NAME_LOST, RECOVERS};
+use crate::env::sim::marks::{DATA_PARKED, NAME_LOST, RECONNECTS};
 use crate::env::sim::run::now;
 use crate::env::sim::world;
 use crate::types::{Errno, SessionId};
@@ -164,7 +164,7 @@ impl<'a> History<'a> {
         (Span { began, ended, first, by, follows_loss }, answer)
     }
 
-    /// Like [`Self::calls`], for a change of names. It must fail if it has waited for a recovery
+    /// Like [`Self::calls`], for a change of names. It must fail if it has waited for a reconnect
     /// that lost anything, because it could depend on that (docs/reference/mount-failures.md,
     /// "Network outages").
     pub(super) async fn change<T: Debug>(
@@ -175,14 +175,14 @@ impl<'a> History<'a> {
         requests: impl AsyncFnOnce(&Thread<'_>) -> Result<T, Errno>,
     ) -> (Span, Option<Result<T, Errno>>) {
         let count = |mark| world::get().marks.count(mark, &mount.process.machine.name);
-        let counts = || (count(RECOVERS), count(DATA_PARKED) + count(NAME_LOST));
-        let (recoveries, losses) = counts();
+        let counts = || (count(RECONNECTS), count(DATA_PARKED) + count(NAME_LOST));
+        let (reconnects, losses) = counts();
         let (span, answer) = self.calls(mount, what, expected, requests).await;
         // In a session that was still open, the change may have been applied before the loss.
         let has_waited = self.fate(span.first, span.began) == Fate::Evicted;
         if has_waited
             && matches!(answer, Some(Ok(_)))
-            && counts().0 == recoveries + 1
+            && counts().0 == reconnects + 1
             && counts().1 > losses
         {
             self.fail(Checker::Errors, span.ended, "a change has succeeded after a loss");

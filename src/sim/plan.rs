@@ -24,7 +24,7 @@ use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::env::sim::marks::{
     BORROWS_LOCKS, DATA_REPLAYED, KEEPS_LOCKS, LOSES_LOCKS, MARKS, MOVES_DOWN, OLD_REPLIES, PLACED,
-    REBUILT, RECOVERS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
+    REBUILT, RECONNECTS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
 };
 use crate::env::sim::net::Flaw;
 
@@ -501,7 +501,7 @@ impl Weather<'_> {
         (0..=random.below(3)).map(ambush).collect()
     }
 
-    /// An election, a crash or a second outage interrupts the recoveries from these faults.
+    /// An election, a crash or a second outage interrupts the reconnects after these faults.
     fn setbacks(&self, faults: &[Timed]) -> Vec<Timed> {
         use Kind::*;
         let random = self.random;
@@ -511,7 +511,7 @@ impl Weather<'_> {
                 && *lasts_ms >= 16_000
         };
         let verdict = if self.shape.avoids_conflicts { KEEPS_LOCKS } else { LOSES_LOCKS };
-        let steps = [RECOVERS, OLD_REPLIES, BORROWS_LOCKS, DATA_REPLAYED, KEEPS_LOCKS, verdict];
+        let steps = [RECONNECTS, OLD_REPLIES, BORROWS_LOCKS, DATA_REPLAYED, KEEPS_LOCKS, verdict];
         let setback = |absence: &Timed| {
             let (kind, machine, lasts_ms) = match random.below(5) {
                 0 | 1 => (Crash, MARKED, 2000),
@@ -551,7 +551,7 @@ impl Weather<'_> {
         faults
     }
 
-    /// Daemons are killed with something unsaved, or while they recover or restart.
+    /// Daemons are killed with something unsaved, or while they reconnect or restart.
     fn crashes(&self) -> Vec<Timed> {
         let rare = [
             "a mount restarts",
@@ -559,7 +559,7 @@ impl Weather<'_> {
             "a mount is frozen",
             DATA_REPLAYED,
             "a name is replayed",
-            RECOVERS,
+            RECONNECTS,
         ];
         let crash = |_| Timed {
             at_ms: self.random.below(2 * FAULTS_MS),

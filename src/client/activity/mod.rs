@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use self::meter::Meter;
 use super::fs::args::Handle;
 use super::mutex::Mutex;
-use super::recovery::Recovery;
+use super::reconnect::Reconnector;
 use crate::env::task;
 use crate::types::Ino;
 use crate::wire::activity::{
@@ -48,7 +48,7 @@ pub(crate) struct WaitingCall {
 }
 
 pub(crate) struct Activity {
-    parts: Arc<Recovery>,
+    parts: Arc<Reconnector>,
     programs: OnceLock<Box<dyn Programs>>,
     /// Whether `counting` is set. Every call reads this.
     is_counting: AtomicBool,
@@ -58,7 +58,7 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
-    pub(super) fn new(parts: Arc<Recovery>) -> Arc<Self> {
+    pub(super) fn new(parts: Arc<Reconnector>) -> Arc<Self> {
         let (programs, is_counting, counting, new_thread) = Default::default();
         Arc::new(Self { parts, programs, is_counting, counting, new_thread })
     }

@@ -32,7 +32,7 @@ pub(crate) struct Lease(PhantomData<*const ()>);
 /// Like [`Lease`], for the shorter term of the shared leases that cover the metadata cache.
 pub(crate) struct SharedTerm(PhantomData<*const ()>);
 
-/// The current session, and how far the mount has recovered from losing the previous one.
+/// The current session, and the progress of the reconnect if the previous one was lost.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Contact {
     session: SessionId,
@@ -66,13 +66,13 @@ impl Contact {
         Self { session, lease_end, shared_term_end, last_answered, stage: Stage::Working }
     }
 
-    /// The session of an earlier process, which may have been recovering since `lost_at`.
+    /// The session of an earlier process, which may have been reconnecting since `lost_at`.
     pub(crate) fn inherited(session: SessionId, lost_at: Option<Duration>) -> Self {
         let stage = lost_at.map_or(Stage::Resuming, |since| Stage::Replaying { since });
         Self { stage, ..Self::new(session) }
     }
 
-    pub(crate) fn is_recovering(&self) -> bool {
+    pub(crate) fn is_reconnecting(&self) -> bool {
         self.stage != Stage::Working
     }
 
@@ -111,8 +111,8 @@ impl Contact {
     }
 
     /// Returns when the mount learned that it had lost its session, or `None` if it is not
-    /// recovering from such a loss.
-    pub(crate) fn recovering_since(&self) -> Option<Duration> {
+    /// reconnecting after such a loss.
+    pub(crate) fn reconnecting_since(&self) -> Option<Duration> {
         match self.stage {
             Stage::Working | Stage::Resuming => None,
             Stage::Forgetting { since, .. } | Stage::Replaying { since } => Some(since),
@@ -130,7 +130,7 @@ impl Contact {
 
     /// The monitors have ended the current session and opened `next`.
     pub(crate) fn replaced(&mut self, next: SessionId, now: Duration) {
-        let since = self.recovering_since().unwrap_or(now);
+        let since = self.reconnecting_since().unwrap_or(now);
         *self = Self { stage: Stage::Forgetting { ended: self.session, since }, ..Self::new(next) };
     }
 
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_loss_restarts_the_recovery() {
+    fn a_second_loss_restarts_the_reconnect() {
         let mut contact = Contact::new(FIRST);
         contact.replaced(SECOND, at(20));
         contact.replaced(THIRD, at(40));
@@ -191,8 +191,8 @@ mod tests {
         assert!(contact.is_forgetting());
         contact.forgotten(SECOND);
         contact.replayed(SECOND);
-        assert_eq!(contact.recovering_since(), Some(at(20)));
+        assert_eq!(contact.reconnecting_since(), Some(at(20)));
         contact.replayed(THIRD);
-        assert_eq!(contact.recovering_since(), None);
+        assert_eq!(contact.reconnecting_since(), None);
     }
 }

@@ -44,7 +44,7 @@ pub(crate) struct LossTracker {
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub(crate) struct Losses {
     count: u64,
-    /// The count when the latest recovery began.
+    /// The count when the latest reconnect began.
     count_before_recovery: u64,
     /// Whether a directory has lost something since the last fdatasync of any directory.
     has_directory_loss: bool,
@@ -127,11 +127,11 @@ impl LossTracker {
         ]
     }
 
-    pub(crate) fn recovery_begins(&mut self) {
+    pub(crate) fn reconnect_begins(&mut self) {
         self.refusals.count_before_recovery = self.refusals.count;
     }
 
-    pub(crate) fn count_before_recovery(&self) -> u64 {
+    pub(crate) fn count_before_reconnect(&self) -> u64 {
         self.refusals.count_before_recovery
     }
 

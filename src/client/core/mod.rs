@@ -9,7 +9,7 @@
 //! * [`unanswered`]: the parts of that cache which a change in flight makes unusable.
 //! * [`grant`]: the states of a file's exclusive grant, with a diagram.
 //! * [`pin`], [`page_lease`], [`tenure`], [`failures`]: the other state machines of a file.
-//! * [`contact`], [`replay_plan`], [`losses`]: recovery from a lost session.
+//! * [`contact`], [`replay_plan`], [`losses`]: the reconnect after a lost session.
 //! * [`change_error`]: the reasons why a change fails.
 //! * [`extent_map`], [`layers`]: the location of a file's bytes.
 //! * [`slots`], [`ids`], [`credits`]: a session's request slots, leased IDs and space credits.

@@ -35,7 +35,7 @@
 //! | [`sender`] | sends the operations in batches, and returns idle delegations |
 //!
 //! The metadata cache predicts each operation's result (`core/metadata_cache/deferred_ops.rs`).
-//! [`recovery`](super::recovery) replays refused operations together with unsaved data, and
+//! [`reconnect`](super::reconnect) replays refused operations together with unsaved data, and
 //! [`losses`](super::core::losses) remembers the names that were lost.
 
 mod attrs;

@@ -1,6 +1,6 @@
 //! Sends deferred operations to the monitors, and returns directory delegations.
 //!
-//! The same task runs the [replay](crate::client::recovery), so no deferred operation is sent
+//! The same task runs the [replay](crate::client::reconnect), so no deferred operation is sent
 //! during a replay.
 
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::client::core::contact::Contact;
 use crate::client::files::Files;
 use crate::client::journal::mutations::OpsInDoubt;
 use crate::client::journal::requests;
-use crate::client::recovery::Recovery;
+use crate::client::reconnect::Reconnector;
 use crate::client::session::{Coupling, Session};
 use crate::env::sometimes;
 use crate::env::task;
@@ -29,42 +29,42 @@ struct Refused {
 }
 
 /// Sends deferred operations in order, one request at a time. Never returns.
-pub(crate) async fn run(recovery: Arc<Recovery>) {
-    let session = &recovery.session;
+pub(crate) async fn run(reconnector: Arc<Reconnector>) {
+    let session = &reconnector.session;
     loop {
         let is_replaying = tokio::select! {
             biased;
             _ = session.when(Contact::is_replaying) => true,
             () = session.deferred.due() => false,
         };
-        let inheritance = recovery.inheritance.lock().take();
+        let inheritance = reconnector.inheritance.lock().take();
         if let Some(inheritance) = inheritance {
-            let (inherited, kept_grants) = recovery.load(inheritance).await;
-            let refused = send_inherited(&recovery).await.err();
+            let (inherited, kept_grants) = reconnector.load(inheritance).await;
+            let refused = send_inherited(&reconnector).await.err();
             session.take_over(&inherited, kept_grants).await;
-            replay(&recovery, refused.unwrap_or_default()).await;
-            recovery.restarted();
+            replay(&reconnector, refused.unwrap_or_default()).await;
+            reconnector.restarted();
         } else if is_replaying {
-            replay(&recovery, Refused::default()).await;
-        } else if let Err(refused) = send_batch(&recovery).await {
-            replay(&recovery, refused).await;
+            replay(&reconnector, Refused::default()).await;
+        } else if let Err(refused) = send_batch(&reconnector).await {
+            replay(&reconnector, refused).await;
         }
     }
 }
 
 /// Sends the operations of an earlier process, under that process's delegations.
-async fn send_inherited(recovery: &Recovery) -> Result<(), Refused> {
+async fn send_inherited(reconnector: &Reconnector) -> Result<(), Refused> {
     // The journal does not say which operations depend on a lost change.
-    if recovery.session.journal.get::<OpsInDoubt>(()).is_some() || recovery.has_lost() {
+    if reconnector.session.journal.get::<OpsInDoubt>(()).is_some() || reconnector.has_lost() {
         return Err(Refused { batch: Vec::new(), are_in_doubt: true });
     }
-    while recovery.session.deferred.lock().unsaved() > 0 {
-        send_batch(recovery).await?;
+    while reconnector.session.deferred.lock().unsaved() > 0 {
+        send_batch(reconnector).await?;
     }
     Ok(())
 }
 
-async fn send_batch(Recovery { session, files, .. }: &Recovery) -> Result<(), Refused> {
+async fn send_batch(Reconnector { session, files, .. }: &Reconnector) -> Result<(), Refused> {
     let mut batch = session.deferred.lock().batch();
     for Unsaved { step: op, .. } in &mut batch {
         release_if_closed(files, op);
@@ -93,8 +93,8 @@ async fn send_batch(Recovery { session, files, .. }: &Recovery) -> Result<(), Re
     Ok(())
 }
 
-async fn replay(recovery: &Recovery, Refused { mut batch, are_in_doubt }: Refused) {
-    let session @ Session { deferred: queue, journal, .. } = &*recovery.session;
+async fn replay(reconnector: &Reconnector, Refused { mut batch, are_in_doubt }: Refused) {
+    let session @ Session { deferred: queue, journal, .. } = &*reconnector.session;
     let last = {
         let mut ops = queue.lock();
         batch.extend(ops.stop().into_iter().skip(batch.len()));
@@ -108,10 +108,10 @@ async fn replay(recovery: &Recovery, Refused { mut batch, are_in_doubt }: Refuse
             journal.put((), &OpsInDoubt);
         }
     }
-    let replayed_in = recovery.replay(&batch, are_in_doubt).await;
+    let replayed_in = reconnector.replay(&batch, are_in_doubt).await;
     journal.settle_ops(last);
     queue.settle(batch.len());
-    recovery.finish(replayed_in).await;
+    reconnector.finish(replayed_in).await;
 }
 
 /// Creates a file without a grant or a pin if it is already closed and is empty.

@@ -184,7 +184,7 @@ impl Fs {
         self.save_deferred_of(open.file.ino).await;
         let mut asked = self.save_dirty_attrs(&open.file).await;
         // The grant and the handle's locks may have ended without this mount knowing.
-        self.session.when_recovered().await;
+        self.session.when_reconnected().await;
         if open.file.state.lock().grant.is_unheld() {
             // The grant's holder commits before the monitors answer this query. If the reply is
             // cached, no mount holds the grant.
@@ -285,7 +285,7 @@ impl Fs {
     /// mount then has more than this number of `losses`.
     async fn save_all_deferred(&self, losses: u64) -> Result<(), Errno> {
         self.session.deferred.save(DeferredOps::last).await;
-        self.session.when(|contact| !contact.is_recovering()).await;
+        self.session.when(|contact| !contact.is_reconnecting()).await;
         if self.session.losses().count() > losses { Err(Errno::Io) } else { Ok(()) }
     }
 

@@ -28,7 +28,7 @@ use crate::client::deferred_ops::delegations::Unsaved;
 use crate::client::file::FileState;
 use crate::client::journal::{Dump, Duty, Journal};
 use crate::client::write::lost_found::LostFound;
-use crate::client::{recovery, session};
+use crate::client::{reconnect, session};
 use crate::env::system::lock::RunLock;
 use crate::env::system::panics;
 use crate::env::task;
@@ -115,7 +115,7 @@ impl Fs {
     }
 
     /// Runs `pause`, whose guard holds the kernel's requests back, and then [`Self::freeze`].
-    /// Returns `None` if either step takes too long, or if the mount has to recover.
+    /// Returns `None` if either step takes too long, or if the mount has to reconnect.
     pub(crate) async fn pause_and_freeze<Paused>(
         self: &Arc<Self>,
         pause: impl Future<Output = io::Result<Paused>>,
@@ -128,16 +128,16 @@ impl Fs {
             let frozen = timeout(freeze_timeout, self.freeze()).await.ok();
             Ok(frozen.map(|(frozen, dump)| (paused, frozen, dump)))
         };
-        self.unless_recovering(attempt).await.unwrap_or(Ok(None))
+        self.unless_reconnecting(attempt).await.unwrap_or(Ok(None))
     }
 
-    /// Cancels `pause` if the mount has to recover. A change that waited while the recovery lost
+    /// Cancels `pause` if the mount has to reconnect. A change that waited while the reconnect lost
     /// something must fail, and the mount recognizes such a change only if it arrives before the
-    /// recovery ends.
-    async fn unless_recovering<T>(&self, pause: impl Future<Output = T>) -> Option<T> {
+    /// reconnect ends.
+    async fn unless_reconnecting<T>(&self, pause: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            _ = self.session.when(Contact::is_recovering) => None,
+            _ = self.session.when(Contact::is_reconnecting) => None,
             rested = pause => Some(rested),
         }
     }
@@ -182,7 +182,7 @@ impl Fs {
         self.locks.wal.inherit();
         self.root_seen.attr.lock().inherit();
         self.root_seen.space.lock().inherit();
-        self.recovery.inherit();
+        self.reconnector.inherit();
     }
 
     /// Continues the session that the predecessor has given up.
@@ -229,7 +229,7 @@ pub(crate) fn park(journal: &Journal, run_dir: &Path, mountpoint: &str) {
             lost_found.keep_now(*ino, replay, "the mount's process has died");
         }
         for (_, Unsaved { step, .. }) in journal.all() {
-            log::error!("{} may be lost", recovery::described(&step));
+            log::error!("{} may be lost", reconnect::described(&step));
         }
     });
     match parked.ok_or_else(|| lost_found.keep_journal(journal)) {

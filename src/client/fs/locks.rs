@@ -30,7 +30,7 @@ impl Fs {
     /// another host.
     pub async fn get_lock(&self, handle: Handle, lock: Lock) -> Result<Option<Conflict>, Errno> {
         loop {
-            // During a recovery, this mount's locks would appear to be free or have another owner.
+            // During a reconnect, this mount's locks would appear to be free or have another owner.
             let session = self.locks.when_decided().await;
             let found = self.get_lock_in(session, handle, lock).await;
             if self.session.id() == session {

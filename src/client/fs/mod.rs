@@ -43,7 +43,7 @@ use super::journal::{JournaledMap, tables};
 use super::locks::Locks;
 use super::mutex::Mutex;
 use super::prefetch::scans::Ahead;
-use super::recovery::Recovery;
+use super::reconnect::Reconnector;
 use super::session::Session;
 use crate::client::net::counts::Counts;
 use crate::client::read::reader::Reader;
@@ -81,7 +81,7 @@ pub struct Fs {
     pub(super) ahead: Ahead,
     pub(super) removed: Removed,
     root_seen: RootSeen,
-    pub(super) recovery: Arc<Recovery>,
+    pub(super) reconnector: Arc<Reconnector>,
     status: cluster::LastAnswer,
     outlook: cluster::LastAnswer,
     started: OnceLock<Started>,
@@ -140,7 +140,7 @@ impl Fs {
     pub(super) fn new(
         config: Config,
         memory: MemoryBudget,
-        parts: &Arc<Recovery>,
+        parts: &Arc<Reconnector>,
         reader: Reader,
         counts: Arc<Counts>,
     ) -> Self {
@@ -164,7 +164,7 @@ impl Fs {
                 attr: Mutex::new(JournaledMap::new(journal)),
                 space: Mutex::new(JournaledMap::new(journal)),
             },
-            recovery: Arc::clone(parts),
+            reconnector: Arc::clone(parts),
             status: cluster::LastAnswer::default(),
             outlook: cluster::LastAnswer::default(),
             started: OnceLock::new(),

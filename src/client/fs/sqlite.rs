@@ -50,9 +50,9 @@ impl Fs {
     }
 
     /// Like [`Self::may_change_journal`], for a new handle, which is closed if the check fails. A
-    /// running recovery may have missed the handle, so this waits for its verdict.
+    /// running reconnect may have missed the handle, so this waits for its verdict.
     pub(super) async fn admit_writer(&self, handle: Handle, of: Database) -> Result<(), Errno> {
-        self.session.when(|contact| !contact.is_recovering()).await;
+        self.session.when(|contact| !contact.is_reconnecting()).await;
         let admitted = self.may_change_journal(Some(of)).await;
         if admitted.is_err() {
             self.release(handle).await;

@@ -41,7 +41,8 @@ macro_rules! for_each_table {
 }
 
 impl Audit {
-    /// Returns `None` if the mount is recovering, handing over or ending, or has no usable journal.
+    /// Returns `None` if the mount is reconnecting, handing over or ending, or has no usable
+    /// journal.
     pub(crate) fn of(fs: &Fs) -> Option<Self> {
         let journal = fs.journal().clone();
         let is_ending = matches!(journal.duty(), Duty::Closing | Duty::Closed);
@@ -86,7 +87,7 @@ impl Audit {
             WalHandles => locks.wal.audit_hazards(self),
             LostOwners => locks.wal.audit_lost_owners(self),
             RollbackJournals => locks.wal.audit_journals(self),
-            // Only a recovery borrows locks.
+            // Only a reconnect borrows locks.
             BorrowedLocks | ReclaimedLocks => self.allow_only(|_| false),
             Attempts | Receipts => self.allow_only(|id| session.requests.unclaimed().contains(&id)),
             // The simulator does not run the FUSE adapter.

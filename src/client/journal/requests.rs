@@ -183,12 +183,12 @@ impl Drop for Turn {
 }
 
 impl Call {
-    /// Runs the request when its turn has come. `recovered` resolves when the mount accepts
+    /// Runs the request when its turn has come. `reconnected` resolves when the mount accepts
     /// changes. A request that `may_wait` indefinitely is not suspicious for outliving processes.
     pub(crate) async fn run<T>(
         &self,
         may_wait: bool,
-        recovered: impl Future,
+        reconnected: impl Future,
         work: impl Future<Output = T>,
     ) -> Result<T, Poisonous> {
         let mut work = pin!(CURRENT.scope(Some(self.unique), work));
@@ -202,7 +202,7 @@ impl Call {
                 if turn.is_none() {
                     turn = Some(self.requests.take_turn().await);
                 }
-                recovered.await;
+                reconnected.await;
             }
             let left = ALONE_TOTAL.saturating_sub(*self.requests.time_alone.lock());
             let is_alone = reruns > 0 && !left.is_zero();

@@ -173,7 +173,7 @@ impl Locks {
     }
 
     /// Returns a guard that keeps later closes from releasing the file's locks. Hold it during all
-    /// of a change to the content, because `File::order` is free while that waits for a recovery.
+    /// of a change to the content, because `File::order` is free while that waits for a reconnect.
     pub(crate) fn begin_write(&self, ino: Ino) -> Option<watch::Receiver<()>> {
         self.table.lock().get(&ino).map(|file| file.writing.lock().subscribe())
     }
@@ -287,7 +287,7 @@ impl Locks {
         let losses_before = self.session.losses().count();
         let may_confirm = request.mode.is_some() && self.session.deferred.lock().unsaved() > 0;
         loop {
-            let session = self.session.when_recovered().await;
+            let session = self.session.when_reconnected().await;
             if may_confirm && self.session.losses().count() > losses_before {
                 return Err(refused_after_loss());
             }
@@ -445,7 +445,7 @@ impl Locks {
     }
 
     /// Makes changes for which no program waits, in whichever session has the locks. Otherwise a
-    /// recovery would restore a lock that nothing releases. The caller has the file's turn.
+    /// reconnect would restore a lock that nothing releases. The caller has the file's turn.
     async fn clean_up(
         self: &Arc<Self>,
         file: &Arc<FileLocks>,
@@ -454,7 +454,7 @@ impl Locks {
     ) {
         while !steps.is_empty() {
             let session = self.when_decided().await;
-            // The next recovery must not read the locks before this round has ended.
+            // The next reconnect must not read the locks before this round has ended.
             let _changing = self.changing.subscribe();
             if self.session.id() != session {
                 continue;

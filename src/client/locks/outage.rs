@@ -1,8 +1,8 @@
 //! Keeps track of the locks between the end of their session and the *verdict*, in which the
-//! [recovery](crate::client::recovery) either keeps or loses them all.
+//! [reconnect](crate::client::reconnect) either keeps or loses them all.
 //!
 //! Once the old session's replies have arrived, programs cannot change a lock until the verdict. The
-//! recovery never takes a file's turn, because the turn's holder may be waiting for the verdict.
+//! reconnect never takes a file's turn, because the turn's holder may be waiting for the verdict.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use crate::types::{Ino, LockRequest, SessionId};
 impl Locks {
     /// Waits for the verdict if one is pending, and returns the session that has the locks.
     pub(crate) async fn when_decided(&self) -> SessionId {
-        self.session.when(|contact| contact.recovering_since().is_none()).await.session()
+        self.session.when(|contact| contact.reconnecting_since().is_none()).await.session()
     }
 
     /// Returns true if a verdict is pending that could make this handle fail.
     pub(crate) fn is_undecided(&self, open: &OpenFile) -> bool {
         let has_lock = |file: Arc<FileLocks>| file.own.lock().handles().contains(&open.handle);
-        self.session.recovering_since().is_some()
+        self.session.reconnecting_since().is_some()
             && (self.find(open.file.ino).is_some_and(has_lock) || self.wal.would_fail(open.handle))
     }
 
@@ -90,7 +90,7 @@ impl Locks {
         }
         let (mut history, journal) = (self.history.lock(), &self.session.journal);
         let held = WasHeld { session, until: self.session.monotonic() };
-        let oldest_unsaved = || match self.session.recovering_since() {
+        let oldest_unsaved = || match self.session.reconnecting_since() {
             // The replay has taken over the deferred operations.
             Some(_) => Duration::ZERO,
             None => [oldest_op, self.files.oldest_unsaved()]

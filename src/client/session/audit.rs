@@ -5,9 +5,9 @@ use crate::client::journal::audit::Audit;
 use crate::types::{Slot, SlotSeq};
 
 impl Session {
-    /// Returns false during a recovery, and while the session is frozen for a handover.
+    /// Returns false during a reconnect, and while the session is frozen for a handover.
     pub(crate) fn can_be_audited(&self) -> bool {
-        !self.is_recovering() && self.slots.lock().in_flight().is_some()
+        !self.is_reconnecting() && self.slots.lock().in_flight().is_some()
     }
 
     pub(crate) fn audit_identity(&self, audit: &mut Audit) {

@@ -47,21 +47,21 @@ impl Session {
     /// Runs a program's call that changes something. `attempt` prepares and makes the change in the
     /// session that it is given, and runs again if that session ends before the change is applied.
     ///
-    /// No attempt begins while the mount recovers from a lost session. The call fails with
-    /// [`Errno::Io`] if it could depend on something that the recovery has lost.
+    /// No attempt begins while the mount reconnects after a lost session. The call fails with
+    /// [`Errno::Io`] if it could depend on something that the reconnect has lost.
     pub(crate) async fn change<T, Attempt: Future<Output = Result<T, Errno>>>(
         &self,
         effect: Effect<'_>,
         attempt: impl Fn(SessionId) -> Attempt,
     ) -> Result<T, Errno> {
         self.journal.earlier_failure()?;
-        let losses_before = match self.is_recovering() {
+        let losses_before = match self.is_reconnecting() {
             _ if self.journal.predates_loss() => 0,
-            true => self.losses().count_before_recovery(),
+            true => self.losses().count_before_reconnect(),
             false => self.losses().count(),
         };
         loop {
-            let session = self.when_recovered().await;
+            let session = self.when_reconnected().await;
             if self.is_revoked() {
                 return Err(Errno::Io);
             }
@@ -93,14 +93,14 @@ impl Session {
         self.id_map().attrs(vec![attr]).pop()
     }
 
-    /// Waits for the end of a recovery, if the mount needs one, and returns the current session.
-    pub(crate) async fn when_recovered(&self) -> SessionId {
+    /// Waits for the end of a reconnect, if the mount needs one, and returns the current session.
+    pub(crate) async fn when_reconnected(&self) -> SessionId {
         if self.lease().is_none() && !self.is_revoked() {
             // A change that was sent in a session which ended long ago would have an unknown
             // outcome.
             self.renew().await;
         }
-        self.when(|contact| !contact.is_recovering()).await.session()
+        self.when(|contact| !contact.is_reconnecting()).await.session()
     }
 
     /// Returns the reason why a change in `session` has just failed. A caller that can try again
@@ -215,9 +215,9 @@ impl Session {
         let (now, losses_before) = (self.monotonic(), self.losses().count());
         let last =
             ops.iter().map(|op| self.deferred.lock().begin(op, session, now)).fold(0, Ord::max);
-        // During a recovery only replayed data is committed, and the replay waits for that.
+        // During a reconnect only replayed data is committed, and the replay waits for that.
         let is_commit = |op: &Op| matches!(op, Op::Commit(_));
-        let last = if self.is_recovering() && ops.iter().any(is_commit) { 0 } else { last };
+        let last = if self.is_reconnecting() && ops.iter().any(is_commit) { 0 } else { last };
         let may_follow = last > 0 && follows_deferred_ops(&ops, coupling);
         let following = (may_follow && self.has_level(CHAINS_LEVEL)).then(|| {
             let (follower, following) = Follower::new(ops.clone(), session, losses_before);

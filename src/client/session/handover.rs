@@ -38,7 +38,7 @@ pub(crate) struct SessionRow {
     pub(super) run_lock: String,
     /// The first generation of this process's pins.
     pub(crate) pins_from: u64,
-    /// During a recovery, the last session in which the mount worked, and when its loss was
+    /// During a reconnect, the last session in which the mount worked, and when its loss was
     /// noticed.
     pub(crate) lost: Option<(SessionId, Duration)>,
 }
@@ -173,7 +173,7 @@ impl Session {
         self.client.lock().run_lock.clone_from(&row.run_lock);
         *self.losses.lock() = LossTracker::inherited(self.journal.get(()), self.journal.get(()));
         if row.lost.is_none() {
-            self.losses().recovery_begins();
+            self.losses().reconnect_begins();
         }
         self.inherit_settings();
         self.past.inherit();

@@ -201,16 +201,16 @@ impl Session {
     /// Whether the mount may accept a change right now without asking the monitors.
     pub(crate) fn is_working(&self) -> bool {
         let contact = self.contact.borrow();
-        !contact.is_recovering() && contact.lease(self.clock.monotonic()).is_some()
+        !contact.is_reconnecting() && contact.lease(self.clock.monotonic()).is_some()
     }
 
-    fn is_recovering(&self) -> bool {
-        self.contact.borrow().is_recovering()
+    fn is_reconnecting(&self) -> bool {
+        self.contact.borrow().is_reconnecting()
     }
 
-    /// See [`Contact::recovering_since`].
-    pub(crate) fn recovering_since(&self) -> Option<Duration> {
-        self.contact.borrow().recovering_since()
+    /// See [`Contact::reconnecting_since`].
+    pub(crate) fn reconnecting_since(&self) -> Option<Duration> {
+        self.contact.borrow().reconnecting_since()
     }
 
     /// Waits until the state of the session meets a condition, and returns that state.
@@ -241,9 +241,9 @@ impl Session {
 
     /// See [`Contact::replayed`].
     pub(crate) fn replayed(&self, session: SessionId) {
-        let recovered =
+        let reconnected =
             |row: &mut SessionRow| row.lost = row.lost.filter(|_| row.session != session);
-        self.journal.update(|rows| rows.change((), recovered));
+        self.journal.update(|rows| rows.change((), reconnected));
         self.contact.send_modify(|contact| contact.replayed(session));
     }
 
@@ -387,9 +387,9 @@ impl Session {
                 log::error!("no new session could be opened: {refusal}");
                 if matches!(refusal, Refusal::Revoked | Refusal::Fenced) && !self.is_revoked() {
                     sometimes!("a mount is fenced or revoked");
-                    // The usual recovery then ends every wait, and parks the unsaved data.
+                    // The usual reconnect then ends every wait, and parks the unsaved data.
                     self.switch(closed.stand_in());
-                    self.recover_from(closed);
+                    self.reconnect_after(closed);
                 }
                 tokio::time::sleep(IDLE_RENEWAL_INTERVAL).await;
                 return;
@@ -397,13 +397,13 @@ impl Session {
         };
 
         self.doubt_keys();
-        if !self.is_recovering() {
-            self.losses().recovery_begins();
+        if !self.is_reconnecting() {
+            self.losses().reconnect_begins();
         }
         self.record(&opened, nonce, Some(closed));
         self.switch(opened.session);
         self.begin(&opened, sent);
-        self.recover_from(closed);
+        self.reconnect_after(closed);
     }
 
     fn switch(&self, next: SessionId) {
@@ -418,7 +418,7 @@ impl Session {
         self.ids.leased.notify_waiters();
     }
 
-    fn recover_from(&self, closed: SessionId) {
+    fn reconnect_after(&self, closed: SessionId) {
         if self.lost.send(closed).is_err() {
             self.forgotten(closed);
             self.replayed(self.id());

@@ -50,7 +50,7 @@ impl Session {
                 Step::Empty { dir, after } => self.plan_page(dir, after, &mut steps).await?,
                 Step::RemoveDirectory { parent, name } => vec![Op::Rmdir { parent, name }],
             };
-            for reply in self.mutate_all(self.when_recovered().await, ops).await {
+            for reply in self.mutate_all(self.when_reconnected().await, ops).await {
                 reply?;
                 removed += 1;
             }

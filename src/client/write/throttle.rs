@@ -1,7 +1,8 @@
 //! Makes writers wait in order while their volume's [backlog](super::core::backlog) is full.
 //!
 //! A waiting write holds its file's `order` lock and grant, so that no later change overtakes it
-//! if its program is killed. It therefore stops waiting when a recall or a recovery needs the file.
+//! if its program is killed. It therefore stops waiting when a recall or a reconnect needs the
+//! file.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -64,7 +65,7 @@ impl Flusher {
         }
     }
 
-    /// Returns true if a recall, a recovery or the attachment to a new leader may be waiting for a
+    /// Returns true if a recall, a reconnect or the attachment to a new leader may be waiting for a
     /// write to this file.
     fn is_awaited(&self, file: &File) -> bool {
         !self.session.is_working()

@@ -20,7 +20,8 @@ pub(crate) const VOTERS_CHANGE: [&str; 2] =
 
 pub(crate) const MOVES_DOWN: &str = "shards move down";
 pub(crate) const REBUILT: &str = "a shard is rebuilt";
-pub(crate) const RECOVERS: &str = "a mount begins to recover";
+/// Saved plans contain this text, so it still says "recover" for a reconnect.
+pub(crate) const RECONNECTS: &str = "a mount begins to recover";
 pub(crate) const OLD_REPLIES: &str = "old replies are requested";
 pub(crate) const BORROWS_LOCKS: &str = "a mount borrows its locks";
 pub(crate) const KEEPS_LOCKS: &str = "a mount keeps its locks";
@@ -82,7 +83,7 @@ pub(crate) const MARKS: &[&str] = &[
     "a session is evicted",
     "a hold is recalled",
     "a mount is fenced or revoked",
-    RECOVERS,
+    RECONNECTS,
     OLD_REPLIES,
     BORROWS_LOCKS,
     KEEPS_LOCKS,

@@ -97,12 +97,12 @@ impl SharedTable {
         let mut table = Self { memory, index, free, removed, has_changed: false };
         for class in 0..CLASSES {
             let used = table.memory.header().used[class].load(SeqCst);
-            (0..used).try_for_each(|number| table.recover(Slot { class, number }))?;
+            (0..used).try_for_each(|number| table.load_slot(Slot { class, number }))?;
         }
         Ok(table)
     }
 
-    fn recover(&mut self, slot: Slot) -> io::Result<()> {
+    fn load_slot(&mut self, slot: Slot) -> io::Result<()> {
         let is_valid = |row: &&RowHeader| slot.holds(row.length.load(Relaxed).into());
         let row = slot.exists().then(|| self.memory.row(slot)).filter(is_valid);
         let row = row.ok_or(io::ErrorKind::InvalidData)?;

@@ -224,7 +224,7 @@ struct Inner {
     log: Arc<Log>,
     store: Arc<dyn Store>,
     /// The last entry that was in the log at the start.
-    recovered: Option<u64>,
+    last_at_start: Option<u64>,
     metrics: Watched<Metrics>,
     leadership: watch::Receiver<RaftStatus>,
     /// One queue for each [`Proof`], so that renewals never wait behind a slow apply.
@@ -277,7 +277,7 @@ impl Raft {
         {
             storage.purge(applied).await.map_err(LogError::from)?;
         }
-        let recovered = log.last().map(|last| last.index);
+        let last_at_start = log.last().map(|last| last.index);
         let (persisted, watch_persisted) = watch::channel(applied);
         let (ended, apply_ended) = oneshot::channel();
         let hashes = Arc::new(Hashes::default());
@@ -320,7 +320,7 @@ impl Raft {
             address: config.address,
             log,
             store,
-            recovered,
+            last_at_start,
             leadership: status::follow(&core, heartbeats.fault(), transport),
             metrics: core.metrics(),
             confirm_current: Confirm::start(core.clone(), Proof::Current),
@@ -497,7 +497,7 @@ impl Raft {
             && voters.next() == Some(self.inner.id.0)
             && voters.next().is_none()
             && applied.map(|id| id.leader_id.term) == Some(metrics.current_term)
-            && applied.map(|id| id.index) >= self.inner.recovered;
+            && applied.map(|id| id.index) >= self.inner.last_at_start;
         leads.then_some(metrics.current_term)
     }
 

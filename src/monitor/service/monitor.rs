@@ -90,7 +90,7 @@ impl Monitor {
                 Ok(confirmed) if confirmed == term => {
                     let (member, recorder) = (Arc::clone(&self.member), Arc::clone(&self.recorder));
                     let (clock, consensus) = (Arc::clone(&self.clock), Arc::clone(&self.consensus));
-                    Leadership::recover(term, member, recorder, clock, consensus)
+                    Leadership::for_new_leader(term, member, recorder, clock, consensus)
                         .map_err(|error| error.to_string())
                 }
                 Ok(newer) => Err(format!("it leads in term {newer} by now")),

@@ -143,7 +143,7 @@ impl Tree {
     /// Opens the database in `dir`, or creates an empty one. The tables with the key prefixes
     /// `small` are also kept in memory.
     pub(super) fn open(dir: PathBuf, small: &'static [&'static str]) -> Result<Self, StoreError> {
-        let open = Open::recover(&dir, WORKERS)?;
+        let open = Open::load(&dir, WORKERS)?;
         // The replayed journal has every version of each key since the last table was written, and
         // every scan would step over them. They would pile up in a monitor that is killed
         // repeatedly.
@@ -171,7 +171,7 @@ impl Tree {
 
     /// Removes the tables that a process left unfinished in `dir`, and writes none.
     pub(super) fn remove_leftovers(dir: &Path) -> Result<(), StoreError> {
-        Open::recover(dir, 0).map(drop)
+        Open::load(dir, 0).map(drop)
     }
 
     /// Frees the space held for compactions, for as long as the loan lives.
@@ -513,7 +513,7 @@ impl Drop for Shared {
 
 impl Open {
     /// Opens the database in `dir` with this many threads for writing tables.
-    fn recover(dir: &Path, workers: usize) -> Result<Self, StoreError> {
+    fn load(dir: &Path, workers: usize) -> Result<Self, StoreError> {
         journal::write_again(dir).map_err(|error| io_failed(dir, &error))?;
         let found = match open_database(dir, workers) {
             Err(fjall::Error::JournalRecovery(error)) => {

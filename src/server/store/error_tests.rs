@@ -189,8 +189,8 @@ fn a_failing_disk_has_its_shards_marked_until_the_disk_itself_reads_them() {
     assert_eq!(listed(&store).len() + marked.len(), 4, "the page cache proves nothing");
     disk.set_errors(None);
     retry_all(&store);
-    assert_eq!(store.take_recovered(), [], "the loss is reported first");
-    assert_eq!((store.take_lost().len(), store.take_recovered()), (marked.len(), marked));
+    assert_eq!(store.take_regained(), [], "the loss is reported first");
+    assert_eq!((store.take_lost().len(), store.take_regained()), (marked.len(), marked));
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn retries_find_all_shards_that_the_scan_could_not_read() {
         put_all(&store, [4], SMALL);
         retry_all(&store);
         store.take_lost();
-        assert_eq!((listed(&store), store.take_recovered().len()), (vec![1, 2, 3, 4], 1));
+        assert_eq!((listed(&store), store.take_regained().len()), (vec![1, 2, 3, 4], 1));
         assert_eq!(store.delete(&[id(2), id(4)]).len(), 2);
         assert_eq!(listed(&open(&disk)), [1, 3]);
     }

@@ -123,7 +123,7 @@ pub struct Store {
     /// The number of previously intact shards that were found damaged or missing.
     damaged: AtomicU64,
     /// Shards that have become readable again, and that the server has yet to list.
-    recovered: Mutex<Vec<ShardId>>,
+    regained: Mutex<Vec<ShardId>>,
     retries: Mutex<Retries>,
     strays: Mutex<HashMap<ShardId, BTreeSet<Stray>>>,
     /// Never locked during I/O, so that readers do not wait for the disk.
@@ -203,7 +203,7 @@ impl Store {
             tables: Cache::new(TABLES_MAX),
             lost: Mutex::default(),
             damaged: AtomicU64::new(0),
-            recovered: Mutex::default(),
+            regained: Mutex::default(),
             retries: Mutex::default(),
             strays: Mutex::default(),
             identity: Mutex::new(identity),
@@ -794,7 +794,7 @@ impl Store {
             self.remember_damage(id);
             return Refusal::Damaged;
         }
-        // The lock keeps the shard's recovery from being reported before its loss.
+        // The lock keeps the shard from being reported as regained before its loss.
         let mut lost = self.lost.lock();
         let before = self.index.write().mark(id, *seen, Condition::Damaged);
         lost.extend((before == Some(Condition::Whole)).then_some(id));

@@ -36,7 +36,7 @@ const CALLS_MAX: u64 = 8;
 const PAUSES_MS: [u64; 8] = [1, 1, 1, 20, 20, 20, 300, 1500];
 /// A close that takes this long may return before its locks are released.
 const UNLOCK_TIMEOUT: Duration = Duration::from_millis(400);
-/// Long enough after the last fault for a dead mount's session to end, and for others to recover.
+/// Long enough after the last fault for a dead mount's session to end, and for others to reconnect.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(50);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

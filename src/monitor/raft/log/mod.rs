@@ -11,10 +11,10 @@
 //!
 //! A full disk is not an error: the thread postpones its jobs until there is space ([`full_disk`]).
 //!
-//! A power cut may leave arbitrary bytes after the last sync. Recovery ([`recovery`]) truncates
+//! A power cut may leave arbitrary bytes after the last sync. Loading ([`load`]) truncates
 //! such a torn tail, but never an acknowledged entry. Every record states how far the log was
 //! durable when the record was written. If a later record shows that a damaged one was already
-//! durable, recovery recognizes the corruption and refuses the log. At start-up the newest segment
+//! durable, loading recognizes the corruption and refuses the log. At start-up the newest segment
 //! is first rewritten ([`again`]), because a new sync does not repeat one that failed in the
 //! previous process.
 //!
@@ -33,15 +33,15 @@
 //! * The index of a durable entry is written again only after a truncation.
 //! * No truncation or purge runs while an append is partly written.
 //!
-//! A gap on disk is an error in [`recovery`], and a message with a gap is refused before it reaches
+//! A gap on disk is an error in [`load`], and a message with a gap is refused before it reaches
 //! the log. Neither trips an assertion.
 
 mod again;
 mod files;
 mod full_disk;
 mod index;
+mod load;
 mod record;
-mod recovery;
 mod spare;
 #[cfg(test)]
 mod tests;
@@ -156,7 +156,7 @@ impl Log {
         spare: Spare,
         gauge: Arc<Gauge>,
     ) -> Result<Self, LogError> {
-        let index = recovery::recover(files.as_ref(), config.cache_bytes)?;
+        let index = load::load(files.as_ref(), config.cache_bytes)?;
         let index = Arc::new(Mutex::new(index));
         let is_closing = Arc::new(AtomicBool::new(false));
         let full_disk = FullDisk::new(gauge, Arc::clone(&is_closing));

@@ -6,7 +6,7 @@
 //! single write. So while one segment is being filled, a background thread fills the next one with
 //! zeros.
 //!
-//! Zeros are not a valid record, so they do not move the end of the log (`recovery`). The spare is
+//! Zeros are not a valid record, so they do not move the end of the log (`load`). The spare is
 //! optional: without one, a segment simply grows.
 
 use std::io;

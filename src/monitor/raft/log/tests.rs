@@ -221,7 +221,7 @@ impl Promised {
         assert!(log.vote() == self.vote || log.vote() == self.asked_vote, "seed {seed}: the vote");
     }
 
-    /// Everything recovered is now durable, even if it was never acknowledged.
+    /// Everything that was loaded is now durable, even if it was never acknowledged.
     fn adopt(&mut self, log: &Log) {
         self.acknowledged = log.last().map_or(0, |last| last.index as usize + 1);
         self.asked.truncate(self.acknowledged);
@@ -413,7 +413,7 @@ fn entries_lost_by_a_failed_sync_do_not_corrupt_the_reopened_log() {
         append(&log, entries(acknowledged..acknowledged + 3, 1)).unwrap_err();
         log.close();
 
-        // The machine may crash at any point during the next process's recovery.
+        // The machine may crash at any point while the next process loads the log.
         let disk = disk.copy();
         disk.fail_after(seed / 2 % 10);
         drop(open(&disk));

@@ -98,7 +98,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// A writer for a recovered log.
+    /// A writer for a log that has just been loaded.
     pub(super) fn new(
         files: Arc<Files>,
         spare: Spare,

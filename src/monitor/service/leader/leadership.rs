@@ -89,7 +89,7 @@ pub(crate) struct Leadership {
 
 impl Leadership {
     /// Begins a leadership from the replicated state.
-    pub(crate) fn recover(
+    pub(crate) fn for_new_leader(
         term: u64,
         member: Arc<Member>,
         recorder: Arc<Recorder>,
@@ -97,7 +97,7 @@ impl Leadership {
         consensus: Arc<Consensus>,
     ) -> Result<Self, StoreError> {
         let store = Arc::clone(&recorder) as Arc<dyn Store>;
-        let state = Mutex::new(State::recover(&*store, term, clock.monotonic())?);
+        let state = Mutex::new(State::for_new_leader(&*store, term, clock.monotonic())?);
         let is_read_only = query::recovery(&*store)?.is_some_and(|recovery| !recovery.is_open);
         Ok(Self {
             last_level: Mutex::new((query::level(&*store)?, None)),

@@ -93,14 +93,14 @@ impl Store {
                 self.retries.lock().waiting.extend(numbers.into_iter().map(Retry::Segment));
                 Ok(true)
             }
-            Retry::Segment(number) => self.recover_segment(*number),
+            Retry::Segment(number) => self.rescan_segment(*number),
             Retry::Directory(dir) => {
                 let items = self.disk.list(dir)?;
                 let ids = items.iter().filter_map(|item| files::parse_name(&item.name));
                 self.retries.lock().waiting.extend(ids.map(Retry::File));
                 Ok(true)
             }
-            Retry::File(id) => self.recover_file(*id).map(|()| true),
+            Retry::File(id) => self.rescan_file(*id).map(|()| true),
             Retry::Mark(id) => {
                 Ok(matches!(self.verify(*id, false), Verdict::Present { .. } | Verdict::Missing))
             }
@@ -108,7 +108,7 @@ impl Store {
         }
     }
 
-    fn recover_segment(&self, number: u32) -> io::Result<bool> {
+    fn rescan_segment(&self, number: u32) -> io::Result<bool> {
         let file = self.disk.open(&packs::path(number), Access::Cached)?;
         // Only durable images may be reported.
         file.forget_pages(0)?;
@@ -119,13 +119,13 @@ impl Store {
             if matches!(image.state, ImageState::Whole(_))
                 && image.header.ident.cluster == self.cluster
             {
-                self.recover_record(&*file, id_of(&image.header), record)?;
+                self.rescan_record(&*file, id_of(&image.header), record)?;
             }
         }
         Ok(!contents.is_partly_unread)
     }
 
-    fn recover_record(&self, file: &dyn DiskFile, id: ShardId, record: Record) -> io::Result<()> {
+    fn rescan_record(&self, file: &dyn DiskFile, id: ShardId, record: Record) -> io::Result<()> {
         let _claim = self.claims.take(vec![id]);
         let known = self.index.read().get_any(id);
         match known {
@@ -135,14 +135,14 @@ impl Store {
             None => {
                 let head = files::read_head(file, record.offset.into())?;
                 if let Some(head) = head.ok().filter(|head| !head.header.dead) {
-                    self.add_recovered(id, entry(&head.header, Place::Pack(record)));
+                    self.add_regained(id, entry(&head.header, Place::Pack(record)));
                 }
             }
         }
         Ok(())
     }
 
-    fn recover_file(&self, id: ShardId) -> io::Result<()> {
+    fn rescan_file(&self, id: ShardId) -> io::Result<()> {
         let _claim = self.claims.take(vec![id]);
         let known = self.index.read().get_any(id);
         match known {
@@ -155,35 +155,35 @@ impl Store {
             synced => synced?,
         }
         match (known, examined) {
-            (None, Ok(entry)) => self.add_recovered(id, entry),
+            (None, Ok(entry)) => self.add_regained(id, entry),
             (Some(known), _) if known.is_file() => {}
             _ => self.add_stray(id, Stray::File),
         }
         Ok(())
     }
 
-    fn add_recovered(&self, id: ShardId, entry: Entry) {
+    fn add_regained(&self, id: ShardId, entry: Entry) {
         self.index.write().insert(id, entry);
-        self.note_recovered(id);
+        self.note_regained(id);
     }
 
     /// Removes the damage mark of a shard that has proved intact.
     pub(in crate::server::store) fn unmark(&self, id: ShardId, seen: Entry) {
         let before = self.index.write().mark(id, seen, Condition::Whole);
         if before == Some(Condition::Damaged) {
-            self.note_recovered(id);
+            self.note_regained(id);
         }
     }
 
-    fn note_recovered(&self, id: ShardId) {
+    fn note_regained(&self, id: ShardId) {
         log::info!("shard {} of stripe {} is readable again", id.index, id.stripe);
-        self.recovered.lock().push(id);
+        self.regained.lock().push(id);
     }
 
     /// Returns the shards that have become readable again, once [`Self::take_lost`] has returned
     /// their loss. In the other order, the monitors would keep counting them as lost.
-    pub(crate) fn take_recovered(&self) -> Vec<ShardId> {
+    pub(crate) fn take_regained(&self) -> Vec<ShardId> {
         let lost = self.lost.lock();
-        if lost.is_empty() { std::mem::take(&mut self.recovered.lock()) } else { Vec::new() }
+        if lost.is_empty() { std::mem::take(&mut self.regained.lock()) } else { Vec::new() }
     }
 }

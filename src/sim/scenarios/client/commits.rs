@@ -222,7 +222,7 @@ async fn replay_move_without_servers(client: &Client<'_>, seconds: u64) -> Ino {
 
 async fn a_replayed_removal_waits_for_servers_that_return_late(client: &Client<'_>) {
     let original = replay_move_without_servers(client, 8).await;
-    client.fs.session.when_recovered().await;
+    client.fs.session.when_reconnected().await;
     assert_eq!(client.fs.sync_all().await, Ok(()));
     assert!(client.stored(original).is_none_or(|attr| attr.nlink == 0));
 }

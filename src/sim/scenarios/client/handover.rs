@@ -31,7 +31,7 @@ impl Client<'_> {
         self.has_handed_over.store(true, Ordering::Relaxed);
         meanwhile.await;
         new.fs.take_over();
-        soon(new.fs.session.when_recovered()).await;
+        soon(new.fs.session.when_reconnected()).await;
     }
 
     fn exists(&self, ino: Ino) -> bool {

@@ -32,7 +32,7 @@ mod locks;
 mod loss_reports;
 mod outages;
 mod reading;
-mod recovery;
+mod reconnect;
 mod replacing;
 mod round_trips;
 mod servers;

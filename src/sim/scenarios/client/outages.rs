@@ -42,7 +42,7 @@ stories! { calls_wait_until_the_mount_knows_whether_it_keeps_its_locks:
     reads_and_getlk_wait_for_the_verdict,
 }
 
-stories! { a_recovery_restores_no_lock_of_a_dead_program:
+stories! { a_reconnect_restores_no_lock_of_a_dead_program:
     a_release_is_repeated_in_the_next_session,
     a_release_waits_for_the_verdict,
     an_undo_takes_no_lost_lock_again,
@@ -93,17 +93,17 @@ impl Client<'_> {
         self.try_lock(handle, Lock { mode: None, ..lock }).await
     }
 
-    async fn recover(&self) {
+    async fn reconnect(&self) {
         soon(self.fs.session.renew()).await;
-        soon(self.fs.session.when_recovered()).await;
+        soon(self.fs.session.when_reconnected()).await;
     }
 
     async fn outage(&self, meanwhile: impl Future) {
         self.evict_and(meanwhile).await;
-        self.recover().await;
+        self.reconnect().await;
     }
 
-    /// Like [`Self::outage`], but stops the recovery at the last of these messages of `Reclaim`.
+    /// Like [`Self::outage`], but stops the reconnect at the last of these messages of `Reclaim`.
     async fn outage_until(&self, stages: &[Stage], meanwhile: impl Future) -> Held {
         let is_reclaim = |call: &Request| ops(call).any(|op| matches!(op, Op::Reclaim { .. }));
         let mut traps = Vec::from_iter(stages.iter().map(|at| self.tap.hold(*at, is_reclaim)));
@@ -129,9 +129,9 @@ impl Client<'_> {
         })
     }
 
-    /// Checks that the file's lock is released, and that another recovery does not bring it back.
+    /// Checks that the file's lock is released, and that another reconnect does not bring it back.
     async fn assert_released(&self, ino: Ino) {
-        self.recover().await;
+        self.reconnect().await;
         until(|| self.holders(ino).is_empty()).await;
         sleep(Duration::from_millis(100)).await;
         self.outage(async {}).await;
@@ -314,7 +314,7 @@ async fn the_later_of_two_absent_holders_keeps_the_lock(first: &Client<'_>) {
                 second.try_lock(theirs, flock(2, mode)).await.unwrap();
                 let first_returns = async {
                     first.tap.is_paused.send_replace(false);
-                    first.recover().await;
+                    first.reconnect().await;
                 };
                 second.outage(first_returns).await;
             };
@@ -343,7 +343,7 @@ async fn lose_an_intact_lock(client: &Client<'_>, conflict: impl Future) {
     client.try_lock(handle, posix(1, Shared)).await.unwrap();
     client.evict_and(conflict).await;
     assert_eq!(client.try_lock(handle, posix(1, Exclusive)).await, Err(Errno::Io));
-    client.recover().await;
+    client.reconnect().await;
     assert_eq!(client.holders(ino), []);
 }
 
@@ -354,7 +354,7 @@ async fn a_lock_can_be_broken_during_the_replay(client: &Client<'_>) {
     let borrowed = client.outage_until(&[Stage::Reply], async {}).await;
     soon(client.other().fs.unlink(Ino::ROOT, b"stale")).await.unwrap();
     drop(borrowed);
-    client.recover().await;
+    client.reconnect().await;
     assert_eq!(client.fs.check_handle(handle), Err(Errno::Io));
 }
 
@@ -364,7 +364,7 @@ async fn a_lock_can_be_taken_during_a_second_outage(client: &Client<'_>) {
         let message = client.outage_until(moment, async {}).await;
         client.evict_and(client.take_elsewhere(ino, posix(9, Exclusive))).await;
         message.lose();
-        client.recover().await;
+        client.reconnect().await;
         assert_eq!((client.fs.check_handle(handle), client.holders(ino)), (Err(Errno::Io), vec![]));
     }
 }
@@ -415,7 +415,7 @@ async fn a_release_waits_for_the_dead_programs_write(client: &Client<'_>) {
     waits(&mut write).await;
     client.fs.drop_locks(ino, LockOwner(1)).await;
     drop(reclaim);
-    client.recover().await;
+    client.reconnect().await;
     sleep(Duration::from_secs(1)).await;
     assert_eq!(client.holders(ino), [(1, Exclusive)]);
     soon(write).await;

@@ -43,7 +43,7 @@ impl Client<'_> {
         self.open(ino).await
     }
 
-    /// Ends the session, lets another mount lock the file briefly, and waits for the recovery.
+    /// Ends the session, lets another mount lock the file briefly, and waits for the reconnect.
     async fn lose_lock_on(&self, ino: Ino) {
         let ended = self.fs.session_id();
         self.evict_and(self.take_elsewhere(ino, posix(9, Exclusive))).await;

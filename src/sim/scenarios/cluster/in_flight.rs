@@ -144,7 +144,7 @@ fn delegated_locks_survive_a_change_of_the_policy() {
 
 async fn evict(cluster: &Cluster) {
     Fault::new(Kind::Cut, &["mount-1"]).during(cluster, sleep(Duration::from_secs(18))).await;
-    cluster.mount(1).call(async |fs| fs.session.when_recovered().await).await;
+    cluster.mount(1).call(async |fs| fs.session.when_reconnected().await).await;
 }
 
 #[test]

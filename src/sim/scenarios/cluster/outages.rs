@@ -1,4 +1,4 @@
-//! Scenarios in which faults strike while a mount with locks is away, or while it recovers.
+//! Scenarios in which faults strike while a mount with locks is away, or while it reconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::client::Fs;
 use crate::client::fs::{Handle, Lock};
 use crate::env::sim::marks::{
     BORROWS_LOCKS, DATA_PARKED, DATA_REPLAYED, KEEPS_LOCKS, LEADS, LOSES_LOCKS, OLD_REPLIES,
-    RECOVERS,
+    RECONNECTS,
 };
 use crate::env::sim::world;
 use crate::monitor::namespace::courtesy;
@@ -103,17 +103,17 @@ impl<'a> Job<'a> {
         assert_eq!(self.other.read_all(self.data.theirs).await.unwrap(), b"");
     }
 
-    async fn recover(&self) {
-        let recover = |fs: Arc<Fs>| async move {
+    async fn reconnect(&self) {
+        let reconnect = |fs: Arc<Fs>| async move {
             fs.session.renew().await;
-            Ok(fs.session.when_recovered().await)
+            Ok(fs.session.when_reconnected().await)
         };
-        while !self.cluster.has_session(self.holder.0.thread().request(recover).await.unwrap()) {}
+        while !self.cluster.has_session(self.holder.0.thread().request(reconnect).await.unwrap()) {}
     }
 
     /// Checks that the job has kept everything or nothing, and closes its files.
     async fn finish(self, is_kept: bool) {
-        self.recover().await;
+        self.reconnect().await;
         let (thread, other) = (self.holder.0.thread(), &self.other);
         let files = [self.data, self.flocked, self.delegated];
         for Opened { ours, .. } in files {
@@ -139,12 +139,12 @@ impl<'a> Job<'a> {
     }
 }
 
-/// Runs `fault` at each step of a recovery that keeps the locks, and of one that loses them.
+/// Runs `fault` at each step of a reconnect that keeps the locks, and of one that loses them.
 async fn interrupt_each_step(cluster: &Cluster, fault: impl AsyncFn()) {
     for (conflicts, last_steps) in
         [(false, [DATA_REPLAYED, KEEPS_LOCKS]), (true, [DATA_PARKED, LOSES_LOCKS])]
     {
-        for step in [RECOVERS, OLD_REPLIES, BORROWS_LOCKS].into_iter().chain(last_steps) {
+        for step in [RECONNECTS, OLD_REPLIES, BORROWS_LOCKS].into_iter().chain(last_steps) {
             log::warn!("STEP {step}, with a conflict: {conflicts}");
             let job = Job::start(cluster, &format!("{step} {conflicts}")).await;
             short_outage(cluster, job.meanwhile(conflicts)).await;
@@ -156,7 +156,7 @@ async fn interrupt_each_step(cluster: &Cluster, fault: impl AsyncFn()) {
 }
 
 #[test]
-fn an_election_at_any_step_of_a_recovery_changes_nothing() {
+fn an_election_at_any_step_of_a_reconnect_changes_nothing() {
     scenario(Shape { monitors: 3, ..SHAPE }, async |cluster| {
         wait_until_all_vote(cluster).await;
         let elect = async || {
@@ -168,13 +168,13 @@ fn an_election_at_any_step_of_a_recovery_changes_nothing() {
 }
 
 #[test]
-fn a_second_outage_at_any_step_of_a_recovery_changes_nothing() {
+fn a_second_outage_at_any_step_of_a_reconnect_changes_nothing() {
     scenario(SHAPE, async |cluster| {
         interrupt_each_step(cluster, async || short_outage(cluster, async {}).await).await;
     });
 }
 
-/// Repeats the recovery, and kills the daemon one update of its journal later each time.
+/// Repeats the reconnect, and kills the daemon one update of its journal later each time.
 async fn kill_at_every_point(cluster: &Cluster, conflicts: bool) {
     for point in 0.. {
         log::warn!("kill point {point}");
@@ -182,22 +182,22 @@ async fn kill_at_every_point(cluster: &Cluster, conflicts: bool) {
         short_outage(cluster, job.meanwhile(conflicts)).await;
         let daemon = cluster.mount(1).daemon();
         daemon.kill_after(Some(point));
-        job.recover().await;
+        job.reconnect().await;
         daemon.kill_after(None);
         job.finish(!conflicts).await;
         if !daemon.is_dead() {
-            return assert!(point > 20, "the recovery has only {point} kill points");
+            return assert!(point > 20, "the reconnect has only {point} kill points");
         }
     }
 }
 
 #[test]
-fn a_kill_at_any_point_of_a_recovery_keeps_intact_locks() {
+fn a_kill_at_any_point_of_a_reconnect_keeps_intact_locks() {
     scenario(SHAPE, async |cluster| kill_at_every_point(cluster, false).await);
 }
 
 #[test]
-fn a_kill_at_any_point_of_a_recovery_restores_no_lost_lock() {
+fn a_kill_at_any_point_of_a_reconnect_restores_no_lost_lock() {
     scenario(SHAPE, async |cluster| kill_at_every_point(cluster, true).await);
 }
 

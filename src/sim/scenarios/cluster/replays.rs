@@ -43,7 +43,7 @@ fn a_replay_at_level_4_applies_a_prefix_too() {
     scenario(shape, async |cluster| replay_prefixes(cluster).await);
 }
 
-/// The mount falls asleep just before an upgrade pauses its calls, so the pause and the recovery
+/// The mount falls asleep just before an upgrade pauses its calls, so the pause and the reconnect
 /// begin together.
 #[test]
 fn a_change_that_an_upgrade_holds_back_during_a_loss_is_refused() {

@@ -240,7 +240,7 @@ impl Leadership {
         self.check_attached(caller, session).await?;
         let closing = self.open(session)?.map(|record| (session, record));
         self.close_session(session, false).await?;
-        // A mount that ends in good order has recovered from its earlier sessions.
+        // A mount that ends in good order has replayed the changes of its earlier sessions.
         for old in query::evicted_mounts(&*self.store)? {
             if closing.as_ref().is_some_and(|new| evicted::replaces(new, &old)) {
                 self.submit(Action::ForgetSession { session: old.0 }).await?;

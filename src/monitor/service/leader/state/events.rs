@@ -87,7 +87,7 @@ fn is_usual(kind: EventKind) -> bool {
 
 impl EventLog {
     /// Rebuilds the last status of each subject from the logged events.
-    pub(crate) fn recover(events: &[Event]) -> Self {
+    pub(crate) fn for_new_leader(events: &[Event]) -> Self {
         let mut event_log = Self::default();
         for Event { kind, subject, .. } in events {
             if let Some(aspect) = aspect(*kind) {
@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(kinds(&mut event_log), [ServerSilent, DiskFull]);
         let event =
             |kind| Event { number: 1, time: 1, kind, subject: "a".to_owned(), text: String::new() };
-        let mut next = EventLog::recover(&[event(ServerSilent), event(DiskFull)]);
+        let mut next = EventLog::for_new_leader(&[event(ServerSilent), event(DiskFull)]);
         next.observe(now(DiskFull, "a"));
         next.observe(now(ServerDown, "a"));
         assert_eq!(kinds(&mut next), [ServerDown]);

@@ -28,9 +28,9 @@ pub(crate) fn to_forget(
         let Evicted { client, at, .. } = &old.1;
         // The record of an older release keeps the cluster's level from rising.
         let is_current = client.program.level >= Levels::OURS.newest;
-        let has_recovered =
+        let has_reconnected =
             open.iter().any(|new| replaces(new, old) && has_passed(REPLIES_KEPT, new.1.opened));
-        let may_return = client.is_mount() && is_current && *place >= surplus && !has_recovered;
+        let may_return = client.is_mount() && is_current && *place >= surplus && !has_reconnected;
         has_passed(if may_return { KEPT_FOR_MOUNTS } else { REPLIES_KEPT }, *at)
     };
     evicted.iter().enumerate().filter(is_due).map(|(_, (session, _))| *session).collect()

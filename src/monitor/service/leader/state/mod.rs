@@ -104,7 +104,11 @@ pub(crate) struct State {
 
 impl State {
     /// Builds a new leader's state from the replicated state.
-    pub(crate) fn recover(store: &dyn Store, term: u64, now: Duration) -> Result<Self, StoreError> {
+    pub(crate) fn for_new_leader(
+        store: &dyn Store,
+        term: u64,
+        now: Duration,
+    ) -> Result<Self, StoreError> {
         let volumes = query::volume_entries(store)?;
         if volumes.is_empty() {
             return Err(StoreError("the cluster has no volume yet".to_owned()));
@@ -121,7 +125,7 @@ impl State {
         }
         let (mounts, janitors): (Vec<_>, Vec<_>) =
             query::sessions(store)?.into_iter().partition(|(_, session)| session.client.is_mount());
-        let mut sessions = Sessions::recover(mounts.into_iter().map(|(id, _)| id), now);
+        let mut sessions = Sessions::for_new_leader(mounts.into_iter().map(|(id, _)| id), now);
         for (id, _) in janitors {
             sessions.opened(id, now);
         }
@@ -129,7 +133,7 @@ impl State {
         for (ino, holder) in locks::delegations(store)? {
             last_lockers.locked(ino, holder);
         }
-        let event_log = EventLog::recover(&query::events(store, 0)?);
+        let event_log = EventLog::for_new_leader(&query::events(store, 0)?);
         Ok(Self {
             sessions,
             pins: Pins::default(),
@@ -143,7 +147,7 @@ impl State {
             grant_queues: GrantQueues::default(),
             servers,
             room: None,
-            rebuild: Plan::recover(event_log.shows_rebalancing()),
+            rebuild: Plan::for_new_leader(event_log.shows_rebalancing()),
             walks: Walks::default(),
             replacements: Replacements::default(),
             agents: Agents::new(now),

@@ -116,7 +116,7 @@ struct Recall {
 
 impl Sessions {
     /// Starts a new leader with the sessions from the replicated state, none of them attached.
-    pub(crate) fn recover(ids: impl IntoIterator<Item = SessionId>, now: Duration) -> Self {
+    pub(crate) fn for_new_leader(ids: impl IntoIterator<Item = SessionId>, now: Duration) -> Self {
         let awaited = |id| (id, Live { is_awaited: true, ..Live::new(now) });
         Self { live: ids.into_iter().map(awaited).collect(), detached: BTreeMap::new() }
     }
@@ -443,7 +443,7 @@ mod tests {
 
     #[test]
     fn grace_ends_when_all_sessions_have_attached_or_closed() {
-        let mut sessions = Sessions::recover([ONE, TWO], at(0));
+        let mut sessions = Sessions::for_new_leader([ONE, TWO], at(0));
         assert!(sessions.in_grace());
         sessions.attached(ONE, at(1));
         assert!(sessions.in_grace());
@@ -454,7 +454,7 @@ mod tests {
 
     #[test]
     fn grace_detaches_a_session_that_does_not_attach() {
-        let mut sessions = Sessions::recover([ONE, TWO], at(10));
+        let mut sessions = Sessions::for_new_leader([ONE, TWO], at(10));
         sessions.attached(ONE, at(10));
         assert_eq!(sessions.next_lapse(), Some(at(13)));
         assert_eq!(sessions.detach_lapsed(at(12), LeaseStamp(5)), []);
@@ -465,7 +465,7 @@ mod tests {
 
     #[test]
     fn an_unfinished_attachment_postpones_only_the_eviction_and_not_forever() {
-        let mut sessions = Sessions::recover([ONE], at(0));
+        let mut sessions = Sessions::for_new_leader([ONE], at(0));
         sessions.postpone_eviction(ONE, at(2));
         assert_eq!(sessions.detach_lapsed(at(3), LeaseStamp(5)), [ONE]);
         assert_eq!(sessions.time_left(ONE, at(3)), at(14));
@@ -478,7 +478,7 @@ mod tests {
     #[test]
     fn grace_counts_from_the_last_lease_of_an_earlier_leader() {
         for (age, lapse) in [(0, 13), (1, 13), (2, 12), (60, 11)] {
-            let mut sessions = Sessions::recover([ONE], at(10));
+            let mut sessions = Sessions::for_new_leader([ONE], at(10));
             sessions.shorten_grace(at(11), at(age));
             assert_eq!(sessions.next_lapse(), Some(at(lapse)));
             assert_eq!(sessions.expired(at(25)), []);
@@ -557,7 +557,7 @@ mod tests {
 
     #[test]
     fn a_session_that_has_yet_to_attach_has_until_it_counts_as_silent() {
-        let mut sessions = Sessions::recover([ONE], at(0));
+        let mut sessions = Sessions::for_new_leader([ONE], at(0));
         sessions.recalled(ONE, FILE, at(1));
         assert_eq!(sessions.expired(at(15)), []);
         sessions.attached(ONE, at(15));

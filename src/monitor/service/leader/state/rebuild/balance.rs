@@ -52,7 +52,7 @@ struct Level {
 }
 
 impl Balance {
-    pub(crate) fn recover(is_unfinished: bool) -> Self {
+    pub(crate) fn for_new_leader(is_unfinished: bool) -> Self {
         Self { is_unfinished, ..Self::default() }
     }
 

@@ -213,8 +213,8 @@ pub(crate) struct Progress {
 
 impl Plan {
     /// Returns a new leader's plan, which continues the rebalancing that its predecessor began.
-    pub(crate) fn recover(was_balancing: bool) -> Self {
-        Self { balance: Balance::recover(was_balancing), ..Self::default() }
+    pub(crate) fn for_new_leader(was_balancing: bool) -> Self {
+        Self { balance: Balance::for_new_leader(was_balancing), ..Self::default() }
     }
 
     /// Returns true if [`Self::next`] would begin a pass, and so ask for the absences.

@@ -235,7 +235,7 @@ fn a_new_leader_continues_rebalancing_once_all_servers_have_reported() {
         world.write(&[1, 2, 3].map(ServerId));
     }
     assert!(world.spread() < UNEVEN);
-    world.plan = Plan::recover(true);
+    world.plan = Plan::for_new_leader(true);
     for is_assumed_up in [true, false] {
         assert!(world.plan.is_balancing());
         world.hosts[0].is_assumed_up = is_assumed_up;

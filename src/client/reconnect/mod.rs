@@ -1,10 +1,10 @@
-//! Recovery from a lost session: the forgetting and replaying states of
+//! Reconnects after a lost session: the forgetting and replaying states of
 //! [`contact`](super::core::contact).
 //!
 //! A mount that was cut off or asleep has acknowledged changes that the monitors never received.
 //! Other machines may have used the same files since. The mount first drops the old session's caches
-//! and grants, and sets the unsaved data aside ([`Recovery::forget_lost_sessions`]). It then works
-//! through a [`Plan`] ([`Recovery::replay`]), while programs' new changes wait.
+//! and grants, and sets the unsaved data aside ([`Reconnector::forget_lost_sessions`]). It then
+//! works through a [`Plan`] ([`Reconnector::replay`]), while programs' new changes wait.
 //!
 //! Each change is either applied, or recorded in [`losses`](super::core::losses) and logged.
 //! [`locks`] gets the programs' locks back, unless another machine has taken one. [`metadata`]
@@ -54,7 +54,7 @@ const REFUSAL_GRACE: Duration = Duration::from_secs(1);
 /// The number of open files that one request pins.
 const PINS_PER_REQUEST: usize = 64;
 
-pub(crate) struct Recovery {
+pub(crate) struct Reconnector {
     pub(crate) session: Arc<Session>,
     pub(crate) files: Arc<Files>,
     pub(crate) flusher: Arc<Flusher>,
@@ -75,7 +75,7 @@ enum Outcome {
     Interrupted,
 }
 
-impl Recovery {
+impl Reconnector {
     /// Drops the caches and grants of each session that ends. Never returns.
     pub(crate) async fn forget_lost_sessions(
         self: Arc<Self>,
@@ -163,7 +163,7 @@ impl Recovery {
                 Some((file.ino, born..=state.last_write.max(born)))
             };
             plan.add_data(self.files.all().iter().filter_map(unsaved));
-            if let Some(since) = contact.recovering_since() {
+            if let Some(since) = contact.reconnecting_since() {
                 self.borrow_locks(session, since, &mut plan).await;
             }
             self.work_through(session, &mut plan).await;
@@ -180,7 +180,7 @@ impl Recovery {
 
     /// Lets programs change things again, unless `session` has ended too.
     pub(crate) async fn finish(&self, session: SessionId) {
-        let has_lost = match self.session.recovering_since() {
+        let has_lost = match self.session.reconnecting_since() {
             _ if self.session.id() != session => return,
             Some(_) => self.return_locks(session).await,
             None => self.has_lost(),
@@ -192,10 +192,10 @@ impl Recovery {
         self.session.replayed(session);
     }
 
-    /// Returns true if the latest recovery has lost a change, or has found a lock taken.
+    /// Returns true if the latest reconnect has lost a change, or has found a lock taken.
     pub(crate) fn has_lost(&self) -> bool {
         let losses = self.session.losses();
-        losses.count() > losses.count_before_recovery()
+        losses.count() > losses.count_before_reconnect()
     }
 
     /// Returns when the plan is empty or the session has ended.

@@ -8,7 +8,7 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use super::Recovery;
+use super::Reconnector;
 use crate::client::deferred_ops::delegations::Unsaved;
 use crate::client::journal::mutations::{InFlight, Reservation};
 use crate::client::journal::requests::Turn;
@@ -23,7 +23,7 @@ pub(crate) struct Inheritance {
     turn: Turn,
 }
 
-impl Recovery {
+impl Reconnector {
     /// Restores the state that does not depend on the mutations in flight. The task that sends
     /// deferred operations does the rest.
     pub(crate) fn inherit(&self) {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
-use super::Recovery;
+use super::Reconnector;
 use crate::client::core::lock_history::PlainLock;
 use crate::client::core::locks::BORROWER;
 use crate::client::core::replay_plan::Plan;
@@ -48,7 +48,7 @@ tables! {
     ReclaimedLocks: Ino => Reclaimed,
 }
 
-/// The files whose locks the running recovery must return.
+/// The files whose locks the running reconnect must return.
 pub(crate) struct Loans {
     whole: JournaledMap<Borrowed>,
     reclaimed: JournaledMap<Reclaimed>,
@@ -68,7 +68,7 @@ impl Loans {
 /// The locks to reclaim on each file, each with the time until which this mount held it.
 type Claims = BTreeMap<Ino, Vec<(LockRequest, Duration)>>;
 
-impl Recovery {
+impl Reconnector {
     /// Tells the plan which of its changes were made under a lock that another session may have
     /// taken. `lost_at` is when the mount learned that its session had ended.
     pub(super) async fn borrow_locks(
@@ -79,7 +79,7 @@ impl Recovery {
     ) {
         self.locks.when_answered().await;
         let since = plan.oldest().map_or(lost_at, |made| made.min(lost_at));
-        // If the level has risen during the recovery, the locks on whole files would look intact.
+        // If the level has risen during the reconnect, the locks on whole files would look intact.
         let may_reclaim =
             self.session.has_level(COURTESY_LEVEL) && self.loans.lock().whole.is_empty();
         let taken = match may_reclaim {
@@ -95,7 +95,7 @@ impl Recovery {
     }
 
     /// Gives the verdict on the programs' locks, and releases all other borrowed locks. Returns
-    /// true if the recovery has lost a lock or a change.
+    /// true if the reconnect has lost a lock or a change.
     pub(super) async fn return_locks(&self, session: SessionId) -> bool {
         let whole = Vec::from_iter(self.loans.lock().whole.keys().copied());
         let replies = self.session.mutate_for_replay(session, lock_ops(&whole, None)).await;
@@ -164,7 +164,7 @@ impl Recovery {
     }
 
     /// Returns the latest time among the locks that are taken. Returns `None` if all are intact,
-    /// or if the session ends, because the recovery then begins again.
+    /// or if the session ends, because the reconnect then begins again.
     async fn reclaim(&self, session: SessionId, claims: &Claims) -> Option<Duration> {
         let ops = claims.iter().map(|(&ino, locks)| Op::Reclaim {
             ino,

@@ -1,4 +1,4 @@
-//! Recovers the log when a monitor starts.
+//! Loads the log when a monitor starts.
 //!
 //! Segments are read in order. Only the newest can have an unsynced tail, because a segment is
 //! started only after the previous one is durable. Only bytes after the last sync may be truncated,
@@ -22,7 +22,7 @@ struct Scanned {
 }
 
 /// Reads the log, and truncates any torn tail that a power cut has left.
-pub(super) fn recover(files: &Files, cache_bytes: usize) -> Result<Index, LogError> {
+pub(super) fn load(files: &Files, cache_bytes: usize) -> Result<Index, LogError> {
     spare::forget(files)?;
     let (vote, purged) = vote::load(files)?;
     let mut segments: VecDeque<Segment> = VecDeque::new();

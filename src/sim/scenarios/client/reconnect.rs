@@ -25,7 +25,7 @@ stories! { calls_continue_in_the_next_session:
     a_second_lost_session_does_not_hide_the_replies_of_the_first,
     a_late_reply_does_not_show_an_old_size,
     calls_after_the_end_of_the_lease_renew_it_first,
-    a_session_can_be_lost_during_a_recovery,
+    a_session_can_be_lost_during_a_reconnect,
     a_cancelled_call_does_not_leave_the_mount_without_a_lease,
     a_recall_ends_with_its_session,
 }
@@ -158,7 +158,7 @@ async fn calls_after_the_end_of_the_lease_renew_it_first(client: &Client<'_>) {
 }
 
 /// The machine's network comes back only for a moment.
-async fn a_session_can_be_lost_during_a_recovery(client: &Client<'_>) {
+async fn a_session_can_be_lost_during_a_reconnect(client: &Client<'_>) {
     let (ino, handle) = client.synced(b"written").await;
     client.evict().await;
     let pins = |request: &Request| match request {
@@ -337,7 +337,7 @@ async fn a_writer_does_not_continue_behind_parked_data(client: &Client<'_>) {
     client.write(handle, 3, b" unsaved").await;
     client.evict_and(client.other().truncate(ino, 0)).await;
     client.fs.session.renew().await;
-    client.fs.session.when_recovered().await;
+    client.fs.session.when_reconnected().await;
     assert!(client.fs.try_write(handle, Place::At(11), b" more").is_none());
     let written = client.fs.write(handle, Place::At(11), Bytes::from_static(b" more"), false);
     assert_eq!(written.await, Err(Errno::Io));

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use super::metadata::{OVERTAKEN, Retimed};
-use super::{Outcome, Recovery};
+use super::{Outcome, Reconnector};
 use crate::client::core::change_error::ChangeError;
 use crate::client::core::replay_plan::Skip;
 use crate::client::file::File;
@@ -17,7 +17,7 @@ use crate::wire::mutations::{Op, Reply};
 
 const CHANGED: &str = "another machine has changed this file while this one was cut off";
 
-impl Recovery {
+impl Reconnector {
     pub(super) async fn replay_data(
         &self,
         session: SessionId,

@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::fmt::Display;
 
-use super::{Outcome, Recovery};
+use super::{Outcome, Reconnector};
 use crate::client::core::change_error::ChangeError;
 use crate::client::core::replay_plan::Skip;
 use crate::client::mutex::Mutex;
@@ -36,7 +36,7 @@ impl Retimed {
     }
 }
 
-impl Recovery {
+impl Reconnector {
     pub(super) async fn replay_name(
         &self,
         session: SessionId,
