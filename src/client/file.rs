@@ -21,8 +21,8 @@ use super::core::page_lease::PageLease;
 use super::core::pin::Pin;
 use super::core::tenure::Tenure;
 use super::core::{BLOCK64, block_start, shared};
-use super::follower::Follower;
 use super::mutex::{Invariants, Mutex, rank};
+use super::rider::Rider;
 use super::session::Session;
 use super::write::core::buffer::WriteBuffer;
 use super::write::core::commit_queue::FreezeSeq;
@@ -74,7 +74,7 @@ pub(crate) struct FileState {
     /// Frozen data that is not yet committed, oldest first.
     pub(crate) frozen: Vec<FrozenPart>,
     /// A rename that waits for the file's last commit.
-    pub(crate) follower: Option<Box<Follower>>,
+    pub(crate) rider: Option<Box<Rider>>,
     /// The number of commands in flight, other than commits, that change a range of the file.
     pub(crate) changing: u32,
     /// Whether the file is in the flusher's list of dirty files.

@@ -12,7 +12,7 @@
 //! | acquiring and releasing exclusive grants | `grants` |
 //! | the metadata cache | `core::metadata_cache` (diagram), `leases`, `recalls` |
 //! | deferred metadata operations | `deferred_ops` |
-//! | changes that share another task's request | `follower` |
+//! | changes that share another task's request | `rider` |
 //! | predictors of access | `prefetch` |
 //! | the loss of a session | `core::contact` (diagram), `session`, `reconnect` |
 //! | the state that survives a crash or an upgrade | `journal`, `reconnect::restart` |
@@ -39,7 +39,6 @@ mod core;
 mod deferred_ops;
 mod file;
 mod files;
-mod follower;
 pub mod fs;
 mod grants;
 pub mod janitor;
@@ -52,6 +51,7 @@ mod prefetch;
 mod read;
 mod recalls;
 mod reconnect;
+mod rider;
 mod session;
 mod snapshot_dir;
 pub(crate) mod write;

@@ -340,7 +340,7 @@ impl Header {
     fn check(&self) -> Result<(), &'static str> {
         let width = self.ident.width;
         let is_bounded = width.is_valid() && (1..=STRIPE_BYTES_MAX).contains(&self.content_bytes());
-        let claims = [
+        let rules = [
             (is_bounded, "its width or its stripe's length is beyond the limits"),
             (usize::from(self.index.0) < width.total(), "its index is beyond its width"),
             (
@@ -349,8 +349,8 @@ impl Header {
             ),
             (self.pieces as usize <= STRIPE_PIECES_MAX, "it has too many pieces"),
         ];
-        let broken = claims.iter().find(|(holds, _)| !holds);
-        broken.map_or(Ok(()), |(_, claim)| Err(claim))
+        let broken = rules.iter().find(|(holds, _)| !holds);
+        broken.map_or(Ok(()), |(_, rule)| Err(rule))
     }
 
     /// Returns the number of payload bytes that pieces can occupy.

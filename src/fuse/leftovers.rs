@@ -26,9 +26,9 @@ pub(super) async fn release(weak: Weak<Shared>) {
         if !session.is_working() {
             continue;
         }
-        if !session.requests.unclaimed().is_empty() {
+        if !session.requests.unreturned().is_empty() {
             session.leases.hear_kernel_out().await;
-            session.requests.forget_unclaimed();
+            session.requests.forget_unreturned();
         }
         let Some(mine) = weak.upgrade() else { return };
         match ask(&mine, mine.known.take_doubted().into_iter().chain(denied.keys().copied())).await

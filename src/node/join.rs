@@ -182,8 +182,9 @@ pub(crate) fn write_node(
     }
     for ((server, readmitted), number) in disks.returning.iter().zip(1..) {
         readmitted.save(&server.home)?;
-        let claim = async { moved_disks::claim(&Admin::of_node(dir).await?, server).await };
-        if let Err(error) = block_on(claim) {
+        let record =
+            async { moved_disks::record_machine(&Admin::of_node(dir).await?, server).await };
+        if let Err(error) = block_on(record) {
             print::note(format_args!(
                 "{error:#}. Do not remove the old machine of {} until `okapifs machine list` shows that server here",
                 server.name()

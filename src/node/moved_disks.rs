@@ -80,7 +80,7 @@ async fn move_here(
     let (file, port) = (ServerFile::load(&server.home)?, ports::next_in_row(dir, Role::Server)?);
     let was_here = dir.of(name).is_symlink() && host(&file.listen) == host(port.address());
     let listen = listen.unwrap_or(if was_here { &file.listen } else { port.address() }).to_owned();
-    claim(admin, server).await?;
+    record_machine(admin, server).await?;
     let domain = domain_after_move(&fleet, server, moving)?;
     ServerFile::update(&server.home, |file| file.domain.clone_from(&domain))?;
     if domain != file.domain {
@@ -97,7 +97,7 @@ async fn move_here(
 }
 
 /// Returns the failure domain of one of the servers that are `moving` to this machine. `fleet` must
-/// be from before the server's [`claim`].
+/// be from before the call of [`record_machine`].
 ///
 /// A machine without servers takes over the domain, which may be a rack, unless the old machine
 /// keeps a server in it. That machine may be off now only because its disk had to be removed.
@@ -133,7 +133,7 @@ pub(super) fn domain_after_move(
 }
 
 /// Has the monitors record that the server is on this machine, if their level allows.
-pub(super) async fn claim(admin: &Admin, server: &DiskServer) -> anyhow::Result<()> {
+pub(super) async fn record_machine(admin: &Admin, server: &DiskServer) -> anyhow::Result<()> {
     if admin.level() < MACHINES_LEVEL {
         return Ok(());
     }

@@ -579,12 +579,12 @@ fn readers_of_a_growing_file_see_all_completed_appends() {
     };
     thread::scope(|scope| {
         scope.spawn(append);
-        let followers: Vec<_> = (0..8).map(|_| scope.spawn(follow)).collect();
+        let readers: Vec<_> = (0..8).map(|_| scope.spawn(follow)).collect();
         thread::sleep(Duration::from_secs(seconds));
         ended.store(true, Ordering::SeqCst);
         let mut all = 0;
-        for follower in followers {
-            let (looks, missed) = follower.join().expect("it read what was written");
+        for reader in readers {
+            let (looks, missed) = reader.join().expect("it read what was written");
             assert_eq!(missed, [0; 3], "short reads, seeks and looks of {looks} each");
             all += looks;
         }

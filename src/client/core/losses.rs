@@ -286,7 +286,7 @@ mod tests {
     const DIR: Ino = Ino(5);
     const FILE: Ino = Ino(6);
 
-    fn lost_claim() -> LossTracker {
+    fn lost_name() -> LossTracker {
         let entry = Named { parent: DIR, name: b"job".to_vec(), ino: FILE };
         let new_name = b"job.taken".to_vec();
         let mut losses = LossTracker::default();
@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn every_change_that_waited_through_a_loss_fails() {
-        let mut losses = lost_claim();
+        let mut losses = lost_name();
         losses.reported(FILE);
         for effect in [Effect::Adds(&[]), Effect::Destroys(&[(DIR, b"other")])] {
             assert!(losses.take_refusal(effect, 0, Duration::ZERO));
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn an_unreported_loss_stops_a_whole_run_of_removals() {
-        let mut losses = lost_claim();
+        let mut losses = lost_name();
         assert!(refuses(&mut losses, "a", 500) && refuses(&mut losses, "b", 509));
         assert!(!refuses(&mut losses, "a", 509), "its program has seen the error");
         assert!(!refuses(&mut losses, "c", 510));
@@ -324,7 +324,7 @@ mod tests {
         losses.note_file(FILE);
         losses.reported(FILE);
         assert!(!losses.take_all());
-        let mut losses = lost_claim();
+        let mut losses = lost_name();
         assert_eq!([(); 2].map(|()| losses.take_all()), [true, false]);
     }
 
@@ -343,7 +343,7 @@ mod tests {
 
     #[test]
     fn an_fsync_does_not_report_a_lost_name() {
-        let mut losses = lost_claim();
+        let mut losses = lost_name();
         losses.reported(FILE);
         assert!(losses.take_for_any_directory() && losses.take_all());
     }
@@ -358,7 +358,7 @@ mod tests {
 
     #[test]
     fn the_losses_of_an_older_release_are_reported() {
-        let (mut data, mut name) = (LossTracker::default(), lost_claim());
+        let (mut data, mut name) = (LossTracker::default(), lost_name());
         data.note_file(FILE);
         name.reported(FILE);
         for old in [data, name] {
@@ -368,7 +368,7 @@ mod tests {
 
     #[test]
     fn a_lost_name_stays_protected_after_the_loss_was_reported() {
-        let mut losses = lost_claim();
+        let mut losses = lost_name();
         assert_eq!([(); 2].map(|()| losses.take_for_directory(DIR)), [true, false]);
         assert!(losses.take_all());
         assert!(!refuses(&mut losses, "other", 0) && losses.protects((DIR, b"job.taken")));

@@ -12,8 +12,8 @@ use tokio::sync::{Notify, watch};
 
 use super::bursts::Bursts;
 use super::delegations::{DeferredOps, DeferredSeq};
-use crate::client::follower::Follower;
 use crate::client::mutex::{Mutex, MutexGuard, rank};
+use crate::client::rider::Rider;
 use crate::types::{SessionId, VolumeId};
 use crate::wire::deferred_ops::DEFERRED_OPS_MAX;
 
@@ -33,7 +33,7 @@ pub(crate) struct DeferredQueue {
     /// Held while inodes are being reserved, used or returned. Lock this before `ops`.
     pub(super) reserved: tokio::sync::Mutex<ReservedInodes>,
     /// A change that waits for the operations up to this number.
-    follower: Mutex<Option<(DeferredSeq, Follower)>>,
+    rider: Mutex<Option<(DeferredSeq, Rider)>>,
 }
 
 /// The inodes that a session has reserved, and that no deferred operation has used yet.
@@ -80,15 +80,16 @@ impl DeferredQueue {
         drop(self.saved.subscribe().wait_for(|saved| *saved >= last).await);
     }
 
-    /// Offers a change to the request that will contain the operation `last`. Only one can follow.
-    pub(crate) fn follow(&self, last: DeferredSeq, follower: Follower) {
-        self.follower.lock().get_or_insert((last, follower));
+    /// Offers a change to the request that will contain the operation `last`. A request takes only
+    /// one rider.
+    pub(crate) fn offer_rider(&self, last: DeferredSeq, rider: Rider) {
+        self.rider.lock().get_or_insert((last, rider));
     }
 
     /// Takes the change that waits for one of these operations and for no later one.
-    pub(crate) fn take_follower(&self, batch: RangeInclusive<DeferredSeq>) -> Option<Follower> {
-        let taken = self.follower.lock().take_if(|(last, _)| batch.contains(last));
-        taken.map(|(_, follower)| follower)
+    pub(crate) fn take_rider(&self, batch: RangeInclusive<DeferredSeq>) -> Option<Rider> {
+        let taken = self.rider.lock().take_if(|(last, _)| batch.contains(last));
+        taken.map(|(_, rider)| rider)
     }
 
     /// Returns the numbers of the oldest `count` unsaved operations.

@@ -72,19 +72,19 @@ async fn send_batch(Reconnector { session, files, .. }: &Reconnector) -> Result<
     }
     sometimes!("deferred operations are sent");
     let (holder, losses) = (batch[0].session, session.losses().count());
-    let follower = session.deferred.take_follower(session.deferred.oldest(batch.len()));
-    let follower = follower.filter(|follower| follower.is_current(holder, losses));
+    let rider = session.deferred.take_rider(session.deferred.oldest(batch.len()));
+    let rider = rider.filter(|rider| rider.is_current(holder, losses));
     let mut ops = vec![Op::Steps(batch.iter().map(|unsaved| unsaved.step.clone()).collect())];
-    ops.extend(follower.iter().flat_map(|follower| follower.ops.clone()));
-    let (coupling, request) = match &follower {
-        Some(follower) => (Coupling::Chain, follower.request),
+    ops.extend(rider.iter().flat_map(|rider| rider.ops.clone()));
+    let (coupling, request) = match &rider {
+        Some(rider) => (Coupling::Chain, rider.request),
         None => (Coupling::Independent, None),
     };
     let asking = session.leases.ask_to_change(&ops);
     let sent = session.send(holder, ops, coupling, asking);
     let (_, mut replies) = requests::on_behalf_of(request, sent).await;
-    if let Some(follower) = follower {
-        follower.answer(&mut replies);
+    if let Some(rider) = rider {
+        rider.answer(&mut replies);
     }
     if let [Err(errno)] = replies[..] {
         return Err(Refused { batch, are_in_doubt: errno == ChangeError::InDoubt.errno() });

@@ -6,9 +6,9 @@ use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
 use crate::client::core::losses::{Effect, Name};
 use crate::client::file::File;
 use crate::client::files::{CREATION, Unlinking};
-use crate::client::follower::Follower;
 use crate::client::journal::requests::{self, Step};
 use crate::client::locks::wal::Database;
+use crate::client::rider::Rider;
 use crate::client::session::{unpack, wrong_reply};
 use crate::env::sometimes;
 use crate::types::level::{CHAINS_LEVEL, RENAME_AFTER_LEVEL, WHITEOUT_LEVEL};
@@ -482,17 +482,17 @@ impl Fs {
         {
             let losing = self.keep_what_is_open(rename.new_parent, &rename.new_name).await?;
             let (ops, losses) = (vec![Op::Rename(rename.clone())], self.session.losses().count());
-            let (follower, following) = Follower::new(ops, session, losses);
-            file.state.lock().follower = Some(Box::new(follower));
-            chained = Some((following, losing));
+            let (rider, pending) = Rider::new(ops, session, losses);
+            file.state.lock().rider = Some(Box::new(rider));
+            chained = Some((pending, losing));
         }
         let last = tokio::select! {
             () = self.flusher.flush(file) => None,
             last = file.when(|state| state.last_piece()), if may_follow => Some(last),
         };
-        if let Some((following, _losing)) = chained {
-            file.state.lock().follower = None;
-            if let Some(mut replies) = following.replies().await {
+        if let Some((pending, _losing)) = chained {
+            file.state.lock().rider = None;
+            if let Some(mut replies) = pending.replies().await {
                 return self.renamed(session, replies.remove(0)?);
             }
         }

@@ -14,7 +14,7 @@ use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
 use crate::client::files::OpenFile;
 use crate::client::journal::requests::{Receipt, Step};
-use crate::client::write::admission::{Admission, Claim, Demand};
+use crate::client::write::admission::{Admission, Demand, Earmark};
 use crate::env::sometimes;
 use crate::types::limits::FILE_BYTES_MAX;
 use crate::types::{Errno, SessionId};
@@ -109,7 +109,7 @@ impl Fs {
             return None;
         }
         let admission = self.flusher.admit(Demand::of(&state, blocks_of(&range)));
-        let Admission::Go(_claim) = admission else { return None };
+        let Admission::Go(_earmark) = admission else { return None };
         self.put(file, &mut state, offset, data);
         Some(Ok(offset))
     }
@@ -127,7 +127,7 @@ impl Fs {
         self.must_be_writable()?;
         let offset = place.offset(file.state.lock().size());
         let range = range(offset, data)?;
-        let _claim = self.claim(file, &range).await?;
+        let _earmark = self.earmark(file, &range).await?;
         // No other write can run, but the flusher may freeze a run whose blocks were buffered a
         // moment ago. The check for missing blocks and the write must therefore happen under one
         // lock.
@@ -156,7 +156,11 @@ impl Fs {
 
     /// Waits for space for the blocks that a write may dirty. In a full volume, existing data may
     /// still be overwritten.
-    async fn claim(&self, file: &Arc<File>, range: &Range<u64>) -> Result<Option<Claim>, Errno> {
+    async fn earmark(
+        &self,
+        file: &Arc<File>,
+        range: &Range<u64>,
+    ) -> Result<Option<Earmark>, Errno> {
         let (demand, size) = {
             let state = file.state.lock();
             (Demand::of(&state, blocks_of(range)), state.size())

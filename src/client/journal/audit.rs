@@ -89,7 +89,7 @@ impl Audit {
             RollbackJournals => locks.wal.audit_journals(self),
             // Only a reconnect borrows locks.
             BorrowedLocks | ReclaimedLocks => self.allow_only(|_| false),
-            Attempts | Receipts => self.allow_only(|id| session.requests.unclaimed().contains(&id)),
+            Attempts | Receipts => self.allow_only(|id| session.requests.unreturned().contains(&id)),
             // The simulator does not run the FUSE adapter.
             Terms | Inodes | CacheModes | Directories | Positions | Removals | Overlayfs
                 | LostRenames | SnapshotNumbers | SnapshotGeneration => {},

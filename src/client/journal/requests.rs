@@ -77,7 +77,7 @@ pub(crate) struct Requests {
     queued: AtomicUsize,
     time_alone: Mutex<Duration>,
     /// The requests of earlier processes that have not come back.
-    unclaimed: Mutex<BTreeSet<u64>>,
+    unreturned: Mutex<BTreeSet<u64>>,
 }
 
 /// No request starts while this guard lives.
@@ -128,7 +128,7 @@ impl Requests {
     pub(crate) fn inherit(self: &Arc<Self>) -> Turn {
         let waiting = self.journal.all::<Attempts>().into_iter().map(|(id, _)| id);
         let begun = self.journal.all::<Receipt>().into_iter().map(|((id, _), _)| id);
-        *self.unclaimed.lock() = waiting.chain(begun).collect();
+        *self.unreturned.lock() = waiting.chain(begun).collect();
         let mut turn = self.enqueue();
         turn.guard = Some(Arc::clone(&self.turn).try_lock_owned().expect("no request has come"));
         turn
@@ -158,14 +158,14 @@ impl Requests {
         self.journal.get::<Attempts>(id).is_some()
     }
 
-    pub(crate) fn unclaimed(&self) -> Vec<u64> {
-        self.unclaimed.lock().iter().copied().collect()
+    pub(crate) fn unreturned(&self) -> Vec<u64> {
+        self.unreturned.lock().iter().copied().collect()
     }
 
     /// Call this when the kernel has no request of an earlier process left to send.
-    pub(crate) fn forget_unclaimed(&self) {
-        let unclaimed = std::mem::take(&mut *self.unclaimed.lock());
-        unclaimed.into_iter().for_each(|id| self.forget(id));
+    pub(crate) fn forget_unreturned(&self) {
+        let unreturned = std::mem::take(&mut *self.unreturned.lock());
+        unreturned.into_iter().for_each(|id| self.forget(id));
     }
 
     fn forget(&self, id: u64) {
@@ -238,7 +238,7 @@ impl Call {
 
     /// Records that the request may stay unanswered for long.
     pub(crate) fn waits(&self) {
-        self.requests.unclaimed.lock().remove(&self.id());
+        self.requests.unreturned.lock().remove(&self.id());
         self.requests.journal.update(|rows| {
             if rows.get::<Attempts>(self.id()).is_none() {
                 rows.put(self.id(), &Attempts::default());

@@ -22,9 +22,9 @@ use std::sync::Arc;
 use futures::future::join_all;
 
 use super::{FileLocks, Locks};
-use crate::client::follower::Replies;
 use crate::client::fs::args::Handle;
 use crate::client::journal::mutations::{DelegatedLocks, LockRow};
+use crate::client::rider::Replies;
 use crate::client::session::Coupling;
 use crate::env::{knob, sometimes, task};
 use crate::types::level::LOCK_DELEGATIONS_LEVEL;
@@ -71,8 +71,8 @@ impl Locks {
         may_wait: bool,
     ) -> Option<Result<(), Errno>> {
         file.delegation.lock().await.as_ref()?;
-        // Otherwise a lock would not protect a claim, and a crash could bring back the journal of a
-        // finished transaction.
+        // Otherwise a lock would not protect the taking of a job, and a crash could bring back the
+        // journal of a finished transaction.
         let gives_back = steps.iter().all(|step| step.mode.is_none());
         if let Err(errno) = self.session.follow_deferred(session, gives_back).await {
             return Some(Err(errno));

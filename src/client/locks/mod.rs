@@ -283,7 +283,7 @@ impl Locks {
         ticket: Option<u64>,
         guards_wal: bool,
     ) -> Result<Attempt, Errno> {
-        // That operation may have claimed a job, and the lock would confirm the claim.
+        // That operation may have taken a job, and the lock would confirm that it succeeded.
         let losses_before = self.session.losses().count();
         let may_confirm = request.mode.is_some() && self.session.deferred.lock().unsaved() > 0;
         loop {

@@ -45,13 +45,13 @@ pub(crate) enum Unit {
 }
 
 /// Blocks that readers wait for, and that must therefore be passed to [`Blocks::prefetch`].
-pub(super) struct Claimed {
+pub(super) struct ReservedRun {
     stripe: Arc<StripeRecord>,
     shard: Shard,
     blocks: Range<u32>,
 }
 
-impl Claimed {
+impl ReservedRun {
     pub(super) fn bytes(&self) -> u64 {
         ((self.blocks.end - self.blocks.start) * BLOCK).into()
     }
@@ -152,27 +152,30 @@ impl Blocks {
         matches!(parts[..], [Part::Missing(_)])
     }
 
-    /// Claims the blocks of these runs that are neither cached nor being prefetched, rounded to
+    /// Reserves the blocks of these runs that are neither cached nor being prefetched, rounded to
     /// whole units.
-    pub(super) fn claim(&self, runs: &[Segment], unit: Unit) -> Vec<Claimed> {
-        let (mut claimed, unit) = (Vec::new(), unit as u32);
+    pub(super) fn reserve(&self, runs: &[Segment], unit: Unit) -> Vec<ReservedRun> {
+        let (mut reserved, unit) = (Vec::new(), unit as u32);
         for (stripe, bytes) in runs::cover(runs) {
             let shard_end = stripe.width.shard_bytes(stripe.length) / BLOCK;
             for range in shard_ranges(stripe, bytes.start, bytes.end - bytes.start) {
                 let shard = (stripe.id, range.index);
                 let first = range.first / unit * unit;
                 let end = (range.first + range.count).next_multiple_of(unit).min(shard_end);
-                while let Some(blocks) = self.cache.lock().claim(shard, &(first..end)) {
-                    claimed.push(Claimed { stripe: Arc::clone(stripe), shard, blocks });
+                while let Some(blocks) = self.cache.lock().reserve(shard, &(first..end)) {
+                    reserved.push(ReservedRun { stripe: Arc::clone(stripe), shard, blocks });
                 }
             }
         }
-        claimed
+        reserved
     }
 
     /// Starts fetching blocks into the cache. The caller may ignore the result, because the read
     /// that needs the blocks will find any error again.
-    pub(super) fn prefetch(self: &Arc<Self>, run: Claimed) -> JoinHandle<Result<(), Unreadable>> {
+    pub(super) fn prefetch(
+        self: &Arc<Self>,
+        run: ReservedRun,
+    ) -> JoinHandle<Result<(), Unreadable>> {
         let this = Arc::clone(self);
         task::spawn(async move {
             // The semaphore is never closed.

@@ -400,7 +400,7 @@ impl Reader {
     }
 
     fn prefetch(&self, runs: &[Segment], unit: Unit) {
-        for run in self.blocks.claim(runs, unit) {
+        for run in self.blocks.reserve(runs, unit) {
             self.blocks.prefetch(run);
         }
     }

@@ -3,8 +3,8 @@
 //! A request cannot be taken back, and the first read after a seek waits behind all earlier ones.
 //! So only a tenth of a second's data is in flight, and the streams take turns. The rest of a
 //! stream's [window](crate::client::prefetch::readahead) is merely a range in its handle, which
-//! claims nothing in the cache. A seek or a close therefore cancels it, and a read that gets there
-//! first fetches its blocks itself.
+//! reserves nothing in the cache. A seek or a close therefore cancels it, and a read that gets
+//! there first fetches its blocks itself.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::blocks::{Blocks, Claimed, Unit};
+use super::blocks::{Blocks, ReservedRun, Unit};
 use super::core::runs;
 use crate::client::core::flow::Flow;
 use crate::client::core::layers::{Layers, Segment};
@@ -85,12 +85,12 @@ impl Streams {
                 None => queue.waiting.push_back(next),
             }
             let horizon = stream.lock().wanted().clamp(piece.end, piece.end + 4 * limit);
-            let claimed = self.claim(&file, &piece, horizon);
-            if claimed.is_empty() {
+            let reserved = self.reserve(&file, &piece, horizon);
+            if reserved.is_empty() {
                 continue;
             }
-            let transfer = queue.flow.begin(claimed.iter().map(Claimed::bytes).sum(), now);
-            let fetches = join_all(claimed.into_iter().map(|run| self.blocks.prefetch(run)));
+            let transfer = queue.flow.begin(reserved.iter().map(ReservedRun::bytes).sum(), now);
+            let fetches = join_all(reserved.into_iter().map(|run| self.blocks.prefetch(run)));
             let streams = Arc::clone(self);
             task::spawn(async move {
                 let has_failed = fetches.await.iter().any(|done| !matches!(done, Ok(Ok(()))));
@@ -101,16 +101,16 @@ impl Streams {
         }
     }
 
-    /// Claims the missing blocks of a piece. Each fragment of a scattered file costs a seek, so it
-    /// brings along the fragments before `horizon` that follow it in its stripe.
-    fn claim(&self, file: &File, piece: &Range<u64>, horizon: u64) -> Vec<Claimed> {
+    /// Reserves the missing blocks of a piece. Each fragment of a scattered file costs a seek, so
+    /// it brings along the fragments before `horizon` that follow it in its stripe.
+    fn reserve(&self, file: &File, piece: &Range<u64>, horizon: u64) -> Vec<ReservedRun> {
         let mut needed = known_runs(file, piece);
         if needed.len() > 1 {
             let missing = needed.iter().filter(|run| self.blocks.lacks(run));
-            let followers = runs::followers(missing, known_runs(file, &(piece.end..horizon)));
-            needed.extend(followers);
+            let adjacent = runs::adjacent(missing, known_runs(file, &(piece.end..horizon)));
+            needed.extend(adjacent);
         }
-        self.blocks.claim(&needed, Unit::Block)
+        self.blocks.reserve(&needed, Unit::Block)
     }
 }
 

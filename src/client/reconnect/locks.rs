@@ -66,7 +66,7 @@ impl Loans {
 }
 
 /// The locks to reclaim on each file, each with the time until which this mount held it.
-type Claims = BTreeMap<Ino, Vec<(LockRequest, Duration)>>;
+type WantedLocks = BTreeMap<Ino, Vec<(LockRequest, Duration)>>;
 
 impl Reconnector {
     /// Tells the plan which of its changes were made under a lock that another session may have
@@ -121,52 +121,52 @@ impl Reconnector {
     /// Borrows the held locks and those that ended at or after `since`. Returns the latest time at
     /// which this mount held a lock that is now taken.
     async fn borrow_ranges(&self, session: SessionId, since: Duration) -> Option<Duration> {
-        let mut claims = self.held_claims();
-        claims.values_mut().flatten().for_each(|(lock, _)| lock.owner = BORROWER);
+        let mut wanted = self.held_locks();
+        wanted.values_mut().flatten().for_each(|(lock, _)| lock.owner = BORROWER);
         for (ino, _, ended) in self.locks.ended_since(since) {
-            let claim = |((kind, range, mode), until): (PlainLock, Duration)| {
+            let to_request = |((kind, range, mode), until): (PlainLock, Duration)| {
                 (LockRequest { ino, kind, owner: BORROWER, pid: 0, range, mode: Some(mode) }, until)
             };
-            claims.entry(ino).or_default().extend(ended.since(since).map(claim));
+            wanted.entry(ino).or_default().extend(ended.since(since).map(to_request));
         }
-        for (ino, locks) in &mut claims {
+        for (ino, locks) in &mut wanted {
             // They have one owner, so a later shared lock would replace an exclusive one.
             locks.sort_by_key(|(lock, _)| lock.mode == Some(LockMode::Exclusive));
             self.loans.lock().reclaimed.insert(*ino, Reclaimed);
         }
-        if !claims.is_empty() {
+        if !wanted.is_empty() {
             sometimes!("a mount borrows its locks");
         }
-        self.reclaim(session, &claims).await
+        self.reclaim(session, &wanted).await
     }
 
     /// Replaces the borrowed locks with those that programs hold.
     async fn reclaim_held(&self, session: SessionId) -> Option<Duration> {
-        let mut claims = self.held_claims();
-        if !claims.is_empty() {
+        let mut wanted = self.held_locks();
+        if !wanted.is_empty() {
             sometimes!("a mount keeps its locks");
         }
         // Monitors that have gone back to an older state may not know the operation.
         if self.session.has_level(COURTESY_LEVEL) {
             for ino in self.loans.lock().reclaimed.keys() {
-                claims.entry(*ino).or_default();
+                wanted.entry(*ino).or_default();
             }
         }
-        self.reclaim(session, &claims).await
+        self.reclaim(session, &wanted).await
     }
 
-    fn held_claims(&self) -> Claims {
-        let (mut claims, now) = (Claims::new(), self.session.monotonic());
+    fn held_locks(&self) -> WantedLocks {
+        let (mut wanted, now) = (WantedLocks::new(), self.session.monotonic());
         for lock in self.locks.held_requests() {
-            claims.entry(lock.ino).or_default().push((lock, now));
+            wanted.entry(lock.ino).or_default().push((lock, now));
         }
-        claims
+        wanted
     }
 
     /// Returns the latest time among the locks that are taken. Returns `None` if all are intact,
     /// or if the session ends, because the reconnect then begins again.
-    async fn reclaim(&self, session: SessionId, claims: &Claims) -> Option<Duration> {
-        let ops = claims.iter().map(|(&ino, locks)| Op::Reclaim {
+    async fn reclaim(&self, session: SessionId, wanted: &WantedLocks) -> Option<Duration> {
+        let ops = wanted.iter().map(|(&ino, locks)| Op::Reclaim {
             ino,
             locks: locks.iter().map(|(lock, _)| *lock).collect(),
         });
@@ -177,7 +177,7 @@ impl Reconnector {
         if self.session.id() != session {
             return None;
         }
-        let taken = claims.iter().zip(replies).filter_map(|((ino, locks), reply)| {
+        let taken = wanted.iter().zip(replies).filter_map(|((ino, locks), reply)| {
             let reply = unpack!(Reply::Taken, reply).inspect_err(|errno| {
                 log::warn!("inode {ino}: this mount cannot get its locks back: {errno}");
             });

@@ -20,9 +20,9 @@ use crate::client::core::change_error::ChangeError;
 use crate::client::core::losses::{Effect, LossTracker};
 use crate::client::core::slots::{self, Taken};
 use crate::client::deferred_ops::delegations::DeferredSeq;
-use crate::client::follower::{Follower, Replies};
 use crate::client::journal::requests::{self, Receipt, Step};
 use crate::client::leases::Asking;
+use crate::client::rider::{Replies, Rider};
 use crate::client::snapshot_dir;
 use crate::env::sometimes;
 use crate::env::task;
@@ -219,16 +219,16 @@ impl Session {
         let is_commit = |op: &Op| matches!(op, Op::Commit(_));
         let last = if self.is_reconnecting() && ops.iter().any(is_commit) { 0 } else { last };
         let may_follow = last > 0 && follows_deferred_ops(&ops, coupling);
-        let following = (may_follow && self.has_level(CHAINS_LEVEL)).then(|| {
-            let (follower, following) = Follower::new(ops.clone(), session, losses_before);
-            self.deferred.follow(last, follower);
-            following
+        let pending = (may_follow && self.has_level(CHAINS_LEVEL)).then(|| {
+            let (rider, pending) = Rider::new(ops.clone(), session, losses_before);
+            self.deferred.offer_rider(last, rider);
+            pending
         });
         let follows_loss = self.wait_for_deferred(session, last, losses_before).await;
-        let carried = match following {
-            Some(following) => {
-                drop(self.deferred.take_follower(last..=last));
-                following.replies().await
+        let carried = match pending {
+            Some(pending) => {
+                drop(self.deferred.take_rider(last..=last));
+                pending.replies().await
             }
             None => None,
         };

@@ -10,7 +10,7 @@
 //!   ([`budget`](super::core::budget)).
 //!
 //! ENOSPC and EDQUOT are therefore returned by `write` itself. A writer that is admitted under a
-//! quota holds a [`Claim`] until its bytes are buffered.
+//! quota holds an [`Earmark`] until its bytes are buffered.
 //!
 //! When a volume is close to its quota, nothing is reserved in advance. Buffered data may also need
 //! less space than expected, because it may overwrite existing data. A writer is therefore refused
@@ -41,7 +41,7 @@ const RETURN_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) enum Admission {
-    Go(Option<Claim>),
+    Go(Option<Earmark>),
     /// Buffered data uses too much memory. Retry when some of it is committed.
     Busy,
     /// Retry when the writes that use the same kind of space are committed. Only then is the
@@ -55,15 +55,15 @@ pub(crate) enum Admission {
 
 /// Quota set aside for a writer that is about to buffer data.
 #[derive(Debug)]
-pub(crate) struct Claim {
+pub(crate) struct Earmark {
     budgets: Arc<Mutex<Budgets, { rank::BUDGETS }>>,
     volume: VolumeId,
     bytes: u64,
 }
 
-impl Drop for Claim {
+impl Drop for Earmark {
     fn drop(&mut self) {
-        self.budgets.lock().unclaim(self.volume, self.bytes);
+        self.budgets.lock().release_earmark(self.volume, self.bytes);
     }
 }
 
@@ -109,19 +109,19 @@ impl Flusher {
         if !entry.is_limited || !needs_quota {
             return Admission::Go(None);
         }
-        if !budgets.claim(volume, self.session.id(), bytes) {
+        if !budgets.earmark(volume, self.session.id(), bytes) {
             return Admission::Reserve;
         }
-        Admission::Go(Some(Claim { budgets: Arc::clone(&self.budgets), volume, bytes }))
+        Admission::Go(Some(Earmark { budgets: Arc::clone(&self.budgets), volume, bytes }))
     }
 
-    /// Waits until a write is admitted. The caller must hold the claim until
+    /// Waits until a write is admitted. The caller must hold the earmark until
     /// the bytes are buffered.
     ///
     /// # Errors
     ///
     /// [`Errno::NoSpace`] when the cluster is full, [`Errno::OverQuota`] when the volume is.
-    pub(crate) async fn wait_for_capacity(&self, demand: Demand) -> Result<Option<Claim>, Errno> {
+    pub(crate) async fn wait_for_capacity(&self, demand: Demand) -> Result<Option<Earmark>, Errno> {
         let Demand { volume, bytes, .. } = demand;
         let mut full_since = None;
         loop {
@@ -129,7 +129,7 @@ impl Flusher {
             tokio::pin!(freed);
             freed.as_mut().enable();
             match self.admit(demand) {
-                Admission::Go(claim) => return Ok(claim),
+                Admission::Go(earmark) => return Ok(earmark),
                 Admission::NoSpace => {
                     let Some(waiting) = full_since else {
                         // Asking for space may cost history, so first rule out an outdated credit.

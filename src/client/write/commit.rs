@@ -15,8 +15,8 @@ use super::flusher::Flusher;
 use super::freeze::Frozen;
 use super::placer::Placed;
 use crate::client::file::{File, FileState};
-use crate::client::follower::{Follower, Replies};
 use crate::client::journal::requests;
+use crate::client::rider::{Replies, Rider};
 use crate::client::session::{Session, wrong_reply};
 use crate::env::is_small;
 use crate::env::sometimes;
@@ -51,15 +51,15 @@ pub(crate) async fn send(
         return Vec::new();
     }
     let may_chain = batch.len() == 1 && session.has_level(CHAINS_LEVEL);
-    let mut followers: Vec<Follower> = Vec::new();
-    let commits = Vec::from_iter(batch.iter().map(|ready| announce(ready, &mut followers)));
+    let mut riders: Vec<Rider> = Vec::new();
+    let commits = Vec::from_iter(batch.iter().map(|ready| announce(ready, &mut riders)));
     let losses = session.losses().count();
-    let follower = followers.into_iter().find(|it| may_chain && it.is_current(asker, losses));
+    let rider = riders.into_iter().find(|it| may_chain && it.is_current(asker, losses));
     let attrs: Vec<_> = batch.iter().filter_map(dirty_attrs).collect();
     let ops = attrs.iter().map(|(_, files)| Op::SetHeld(files.clone()));
     let ops = ops.chain(commits.iter().cloned().map(Op::Commit)).collect();
-    let mut replies = match may_chain && (follower.is_some() || !attrs.is_empty()) {
-        true => send_chain(session, asker, ops, follower).await,
+    let mut replies = match may_chain && (rider.is_some() || !attrs.is_empty()) {
+        true => send_chain(session, asker, ops, rider).await,
         false => session.mutate_all(asker, ops).await,
     };
     let session_lost = session.id() != asker;
@@ -144,13 +144,13 @@ async fn send_chain(
     session: &Arc<Session>,
     asker: SessionId,
     mut ops: Vec<Op>,
-    follower: Option<Follower>,
+    rider: Option<Rider>,
 ) -> Replies {
-    ops.extend(follower.iter().flat_map(|follower| follower.ops.clone()));
-    let request = follower.as_ref().and_then(|follower| follower.request);
+    ops.extend(rider.iter().flat_map(|rider| rider.ops.clone()));
+    let request = rider.as_ref().and_then(|rider| rider.request);
     let mut replies = requests::on_behalf_of(request, session.mutate_chain(asker, ops)).await;
-    if let Some(follower) = follower {
-        follower.answer(&mut replies);
+    if let Some(rider) = rider {
+        rider.answer(&mut replies);
     }
     if let [Err(errno), Err(Errno::NotTried)] = replies[..] {
         // The commit would have been refused for the same reason as the attributes.
@@ -176,7 +176,7 @@ fn keep_unless_lost(flusher: &Flusher, asker: SessionId, ready: &mut Ready) -> b
 
 /// Builds the commit message and marks the data as sent. From now on, the files may have changed at
 /// the monitors. Collects the renames that wait for nothing but this commit.
-fn announce(ready: &Ready, followers: &mut Vec<Follower>) -> Commit {
+fn announce(ready: &Ready, riders: &mut Vec<Rider>) -> Commit {
     let last: BTreeMap<Ino, usize> = ready.pieces.iter().map(|piece| piece.ino).zip(0..).collect();
     let mut files: BTreeMap<Ino, (Option<Timestamp>, bool)> = BTreeMap::new();
     for (ino, file) in &ready.frozen.files {
@@ -195,8 +195,8 @@ fn announce(ready: &Ready, followers: &mut Vec<Follower>) -> Commit {
         state.frozen[at].last =
             last.get(ino).filter(|_| release).and_then(|at| only_piece(ready, *at));
         if state.last_piece().is_some() {
-            followers.extend(state.follower.take().map(|follower| *follower));
-        } else if state.follower.is_some() && !is_only {
+            riders.extend(state.rider.take().map(|rider| *rider));
+        } else if state.rider.is_some() && !is_only {
             sometimes!("a rename waits for a later commit");
         }
         file.changed.notify_waiters();

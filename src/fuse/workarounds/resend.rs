@@ -33,7 +33,7 @@ impl Shared {
         let nearby =
             (latest.saturating_sub(NUMBERS_NEARBY).max(2)..latest + NUMBERS_NEARBY).step_by(2);
         let mut failed = 0;
-        for unique in self.fs.session.requests.unclaimed().into_iter().chain(nearby) {
+        for unique in self.fs.session.requests.unreturned().into_iter().chain(nearby) {
             if self.notifier.fail(unique)? {
                 if failed == 0 {
                     self.fs.fail_mappings();

@@ -404,20 +404,20 @@ fn operate(
     removes: &[Removal],
 ) -> Result<Step, Fail> {
     let pinned_by = removes.first().map_or(&[][..], |removal| &removal.pinned_by);
-    let keepers = tree::Keepers { pinned_by, author: session, may_free: true };
+    let pinners = tree::Pinners { pinned_by, author: session, may_free: true };
     let reply = match op {
         Op::Create(create) => tree::create(txn, at, session, create)?,
         Op::Steps(list) => deferred_ops::apply(txn, at, session, list, removes)?,
-        Op::Redo(redone) => deferred_ops::redo(txn, at, redone, keepers)?,
+        Op::Redo(redone) => deferred_ops::redo(txn, at, redone, pinners)?,
         Op::Hold { dir } => deferred_ops::delegate(txn, at, session, *dir, true)?,
         Op::HoldAttrs { dir } => deferred_ops::delegate(txn, at, session, *dir, false)?,
         Op::ReserveInodes { dir } => file_quota::reserve(txn, at, session, *dir)?,
         Op::ReturnInodes => file_quota::release(txn, session).map(|()| Reply::Done)?,
         Op::TmpFile(file) => tree::create_nameless(txn, at, session, file)?,
         Op::Link { ino, parent, name } => tree::link(txn, at, session, *ino, (*parent, name))?,
-        Op::Unlink { parent, name } => tree::unlink(txn, at, *parent, name, keepers)?,
-        Op::Rmdir { parent, name } => tree::rmdir(txn, at, *parent, name, keepers)?,
-        Op::Rename(rename) => rename::rename(txn, at, rename, keepers)?,
+        Op::Unlink { parent, name } => tree::unlink(txn, at, *parent, name, pinners)?,
+        Op::Rmdir { parent, name } => tree::rmdir(txn, at, *parent, name, pinners)?,
+        Op::Rename(rename) => rename::rename(txn, at, rename, pinners)?,
         Op::SetAttr { ino, changes } => attrs::set(txn, at, *ino, changes)?,
         Op::SetOwner { ino, changes } => attrs::set_owner(txn, at, *ino, changes)?,
         Op::RedoAttrs(lost) => attrs::redo(txn, at, lost)?,

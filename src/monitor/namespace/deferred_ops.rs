@@ -14,7 +14,7 @@ use super::fail::Fail;
 use super::inodes::{At, directory, entry, live};
 use super::keys;
 use super::records::{Entry, Grant, Inode};
-use super::tree::Keepers;
+use super::tree::Pinners;
 use super::txn::{Txn, get};
 use super::{attrs, feed, file_quota, grants, history, level, rename, sessions, tree};
 use crate::types::level::STRICT_REDO_LEVEL;
@@ -85,9 +85,9 @@ pub(super) fn apply(
             DeferredOp::Remove { entry: name, pin, .. } => {
                 let pinned_by = removes.next().map_or(&[][..], |removal| &removal.pinned_by);
                 let may_free = txn.touched() < FREED_UP_TO;
-                let keepers = Keepers { pinned_by, author: session, may_free };
+                let pinners = Pinners { pinned_by, author: session, may_free };
                 let entry = removable(txn, name)?;
-                remove(txn, at, (name, &entry), *pin, keepers)?;
+                remove(txn, at, (name, &entry), *pin, pinners)?;
             }
             DeferredOp::Rename { entry, new_name, .. } => {
                 give_name(txn, at, session, entry, new_name)?;
@@ -122,11 +122,11 @@ fn remove(
     at: At,
     (name, entry): (&Named, &Entry),
     pin: Option<u64>,
-    keepers: Keepers<'_>,
+    pinners: Pinners<'_>,
 ) -> Result<(), Fail> {
-    let pinned_by = &[keepers.pinned_by, pin.map(|_| keepers.author).as_slice()].concat();
-    let keepers = Keepers { pinned_by, ..keepers };
-    tree::remove_kept(txn, at, (name.parent, &name.name), entry, keepers).map(drop)
+    let pinned_by = &[pinners.pinned_by, pin.map(|_| pinners.author).as_slice()].concat();
+    let pinners = Pinners { pinned_by, ..pinners };
+    tree::remove_kept(txn, at, (name.parent, &name.name), entry, pinners).map(drop)
 }
 
 fn give_name(
@@ -139,7 +139,7 @@ fn give_name(
     found(txn, old)?.ok_or(Errno::NotFound)?;
     let (parent, name, new_name) = (old.parent, old.name.clone(), new_name.to_vec());
     let rename = Rename { parent, name, new_parent: parent, new_name, mode: RenameMode::NoReplace };
-    rename::rename(txn, at, &rename, Keepers { pinned_by: &[], author, may_free: true })?;
+    rename::rename(txn, at, &rename, Pinners { pinned_by: &[], author, may_free: true })?;
     Ok(())
 }
 
@@ -149,7 +149,7 @@ pub(super) fn redo(
     txn: &mut Txn<'_>,
     at: At,
     op: &DeferredOp,
-    keepers: Keepers<'_>,
+    pinners: Pinners<'_>,
 ) -> Result<Reply, Fail> {
     // Another client may have changed the inode since, and its time must not go backwards.
     let time_of = |txn: &Txn<'_>, ino| -> Result<Timestamp, Fail> {
@@ -160,18 +160,18 @@ pub(super) fn redo(
     let (ctime, at) = (time_of(txn, op.ino())?, At { time: time_of(txn, parent)?, ..at });
     let is_strict = level::level(txn)? >= STRICT_REDO_LEVEL;
     match op {
-        DeferredOp::Make { create, time } => remake(txn, at, keepers.author, (create, *time))?,
+        DeferredOp::Make { create, time } => remake(txn, at, pinners.author, (create, *time))?,
         DeferredOp::Set(_) => unreachable!("it has no parent"),
         DeferredOp::Remove { entry: name, dv, pin, .. } => {
             let inode = get(txn, &keys::inode(name.ino))?;
             match inode.filter(|inode| inode.nlink > 0) {
-                Some(inode) if inode.dv != *dv || keepers.are_others() => {
+                Some(inode) if inode.dv != *dv || pinners.are_others() => {
                     return Err(Errno::Busy.into());
                 }
                 Some(_) => {
                     let entry = removable(txn, name)?;
                     history::keep_inodes(txn, at, [entry.ino])?;
-                    remove(txn, at, (name, &entry), *pin, keepers)?;
+                    remove(txn, at, (name, &entry), *pin, pinners)?;
                 }
                 None if is_strict => return Err(Errno::NotFound.into()),
                 None => {}
@@ -180,7 +180,7 @@ pub(super) fn redo(
         DeferredOp::Rename { entry, new_name, .. } => {
             let renamed = Named { name: new_name.clone(), ..entry.clone() };
             if is_strict || found(txn, &renamed)?.is_none() {
-                give_name(txn, at, keepers.author, entry, new_name)?;
+                give_name(txn, at, pinners.author, entry, new_name)?;
                 // The former holder compares the ctime to detect whether other clients have touched
                 // the inode.
                 txn.put(&keys::inode(entry.ino), &Inode { ctime, ..live(txn, entry.ino)? });

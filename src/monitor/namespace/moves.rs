@@ -153,11 +153,11 @@ pub(super) fn is_surplus(
     };
     let place = stripe.record.shards.get(usize::from(shard.index.0));
     let is_named = place.is_some_and(|place| place.server == server);
-    Ok(!is_named && is_unclaimed(read, server, shard)?)
+    Ok(!is_named && has_no_pending_order(read, server, shard)?)
 }
 
 /// Returns true if the shard is neither being moved to the server nor about to be deleted there.
-pub(super) fn is_unclaimed(
+pub(super) fn has_no_pending_order(
     read: &dyn Read,
     server: ServerId,
     shard: ShardId,

@@ -8,19 +8,19 @@ use super::fail::Fail;
 use super::inodes::{At, change_directory, directory, entry, named};
 use super::keys;
 use super::records::Entry;
-use super::tree::{Keepers, check_empty, create, enter, leave, remove, rename_link};
+use super::tree::{Pinners, check_empty, create, enter, leave, remove, rename_link};
 use super::txn::{Txn, exists};
 use crate::monitor::store::Read;
 use crate::types::{Attr, Errno, FileKind, Ino, VolumeId, limits};
 use crate::wire::mutations::{Rename, RenameMode, Reply, check_name};
 
-/// Renames an entry. If that removes an inode's last name, the sessions in `keepers` pin it until
+/// Renames an entry. If that removes an inode's last name, the sessions in `pinners` pin it until
 /// they close it.
 pub(super) fn rename(
     txn: &mut Txn<'_>,
     at: At,
     rename: &Rename,
-    keepers: Keepers<'_>,
+    pinners: Pinners<'_>,
 ) -> Result<Reply, Fail> {
     check_name(&rename.name)?;
     check_name(&rename.new_name)?;
@@ -49,7 +49,7 @@ pub(super) fn rename(
             check_acyclic(txn, &moved, rename)?;
             check_replaceable(txn, &moved, &there)?;
             let name = (rename.new_parent, rename.new_name.as_slice());
-            let replaced = remove(txn, at, name, &there, keepers)?;
+            let replaced = remove(txn, at, name, &there, pinners)?;
             (vec![move_entry(txn, at, rename, &moved)?], Some(replaced))
         }
         (_, None) => {
@@ -58,7 +58,7 @@ pub(super) fn rename(
         }
     };
     if let Some(whiteout) = rename.whiteout().filter(|_| !moved.is_empty()) {
-        create(txn, at, keepers.author, &whiteout)?;
+        create(txn, at, pinners.author, &whiteout)?;
     }
     Ok(Reply::Renamed { moved, replaced })
 }

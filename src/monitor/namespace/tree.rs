@@ -191,7 +191,7 @@ pub(super) fn link(
 /// The sessions that have an inode open when it loses a name, and the session that removes the
 /// name.
 #[derive(Clone, Copy)]
-pub(super) struct Keepers<'a> {
+pub(super) struct Pinners<'a> {
     pub(super) pinned_by: &'a [SessionId],
     pub(super) author: SessionId,
     /// Whether the command may still change enough records to free the inode, if no session pins
@@ -199,27 +199,27 @@ pub(super) struct Keepers<'a> {
     pub(super) may_free: bool,
 }
 
-impl Keepers<'_> {
+impl Pinners<'_> {
     pub(super) fn are_others(self) -> bool {
         self.pinned_by.iter().any(|session| *session != self.author)
     }
 }
 
-/// Removes a name of a non-directory. If it was the last name, the sessions in `keepers` pin the
+/// Removes a name of a non-directory. If it was the last name, the sessions in `pinners` pin the
 /// inode until they close it.
 pub(super) fn unlink(
     txn: &mut Txn<'_>,
     at: At,
     parent: Ino,
     name: &[u8],
-    keepers: Keepers<'_>,
+    pinners: Pinners<'_>,
 ) -> Result<Reply, Fail> {
     directory(txn, parent)?;
     let entry = entry(txn, parent, name)?.ok_or(Errno::NotFound)?;
     if entry.kind == FileKind::Directory {
         return Err(Errno::IsDirectory.into());
     }
-    remove(txn, at, (parent, name), &entry, keepers).map(Reply::Removed)
+    remove(txn, at, (parent, name), &entry, pinners).map(Reply::Removed)
 }
 
 /// Removes an empty directory.
@@ -228,7 +228,7 @@ pub(super) fn rmdir(
     at: At,
     parent: Ino,
     name: &[u8],
-    keepers: Keepers<'_>,
+    pinners: Pinners<'_>,
 ) -> Result<Reply, Fail> {
     directory(txn, parent)?;
     let entry = entry(txn, parent, name)?.ok_or(Errno::NotFound)?;
@@ -236,7 +236,7 @@ pub(super) fn rmdir(
         return Err(Errno::NotDirectory.into());
     }
     check_empty(txn, entry.ino)?;
-    remove(txn, at, (parent, name), &entry, keepers).map(Reply::Removed)
+    remove(txn, at, (parent, name), &entry, pinners).map(Reply::Removed)
 }
 
 /// Fails if a directory has entries, is a live container volume, or is a volume with snapshots that
@@ -257,10 +257,10 @@ pub(super) fn remove(
     at: At,
     name: (Ino, &[u8]),
     entry: &Entry,
-    keepers: Keepers<'_>,
+    pinners: Pinners<'_>,
 ) -> Result<Removed, Fail> {
     history::keep_inodes(txn, at, [entry.ino])?;
-    remove_kept(txn, at, name, entry, keepers)
+    remove_kept(txn, at, name, entry, pinners)
 }
 
 /// Like `remove`, for an inode that [was already kept](history::keep_inodes).
@@ -269,7 +269,7 @@ pub(super) fn remove_kept(
     at: At,
     (parent, name): (Ino, &[u8]),
     entry: &Entry,
-    keepers: Keepers<'_>,
+    pinners: Pinners<'_>,
 ) -> Result<Removed, Fail> {
     leave(txn, at, parent, name, entry.kind)?;
     let mut inode = named(txn, entry.ino)?;
@@ -278,13 +278,13 @@ pub(super) fn remove_kept(
     let attr = inode.attr(entry.ino);
     gates::guard_removal(txn, at, (parent, name), entry.ino, attr.nlink == 0)?;
     if attr.nlink == 0 {
-        courtesy::last_name_removed(txn, at, keepers.author, entry.ino)?;
-        orphans::orphan(txn, at, entry.ino, inode, keepers.pinned_by, keepers.may_free)?;
+        courtesy::last_name_removed(txn, at, pinners.author, entry.ino)?;
+        orphans::orphan(txn, at, entry.ino, inode, pinners.pinned_by, pinners.may_free)?;
     } else {
         forget_name(txn, entry.ino, &mut inode, parent, name)?;
         txn.put(&keys::inode(entry.ino), &inode);
     }
-    Ok(Removed { attr, open_elsewhere: keepers.are_others() })
+    Ok(Removed { attr, open_elsewhere: pinners.are_others() })
 }
 
 /// Removes one of several names from an inode. If it was the first name, another takes its place.

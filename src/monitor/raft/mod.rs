@@ -7,7 +7,7 @@
 //! majority. The apply thread (`state`) passes it to the state machine (a [`Machine`]: the
 //! namespace), and writes the changes and the applied index to the store in one batch. The outcomes
 //! go back to the proposer. Periodically the store is persisted, and the log entries that it covers
-//! are purged (`keeper`).
+//! are purged (`compactor`).
 //!
 //! The Raft log is therefore the store's write-ahead log. After a crash the store is consistent but
 //! some entries behind. The log has those entries, and the same commands produce the same state.
@@ -29,13 +29,13 @@ mod answer;
 #[cfg(test)]
 pub(crate) mod audit;
 pub(crate) mod batch;
+mod compactor;
 mod confirm;
 mod deliveries;
 mod elections;
 mod flushes;
 mod hashes;
 pub(crate) mod heartbeats;
-mod keeper;
 mod lag;
 mod log;
 mod membership;
@@ -77,6 +77,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 pub(crate) use batch::Batcher;
+use compactor::Compactor;
 use confirm::Confirm;
 pub(crate) use confirm::Proof;
 use deliveries::Deliveries;
@@ -84,7 +85,6 @@ use elections::Timing;
 use flushes::Flushes;
 use hashes::Hashes;
 use heartbeats::Heartbeats;
-use keeper::Keeper;
 pub(crate) use log::LogError;
 pub(super) use log::write_file_again;
 use log::{Log, LogConfig};
@@ -252,8 +252,8 @@ impl Raft {
     ) -> Result<Self, RaftError> {
         let tuning = Tuning::default();
         let (raft, persisted) = Self::start_with(config, tuning, store, machine, transport).await?;
-        let keeper = Keeper::new(&raft, persisted);
-        drop(task::spawn(keeper.run()));
+        let compactor = Compactor::new(&raft, persisted);
+        drop(task::spawn(compactor.run()));
         Ok(raft)
     }
 
@@ -580,7 +580,7 @@ fn core_config() -> openraft::Config {
         removed_leader_step_down: StepDownPolicy::Never,
         // See `open` for a follower whose log becomes shorter.
         allow_log_reversion: Some(true),
-        // The `Keeper` decides when to persist the state and which entries to purge.
+        // The `Compactor` decides when to persist the state and which entries to purge.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         ..openraft::Config::default()

@@ -94,10 +94,10 @@ impl Lender {
     pub(crate) fn start(config_dir: &Path, program: PathBuf) -> anyhow::Result<Self> {
         let (orders, told) = mpsc::channel();
         let dir = LentDir::of(config_dir);
-        let keeper =
-            Keeper { program, config_dir: config_dir.to_owned(), wanted: None, child: None };
+        let supervisor =
+            Supervisor { program, config_dir: config_dir.to_owned(), wanted: None, child: None };
         let thread = thread::Builder::new().name("lender".to_owned());
-        thread.spawn(move || keeper.run(&told)).context("no thread can be started")?;
+        thread.spawn(move || supervisor.run(&told)).context("no thread can be started")?;
         Ok(Self { dir, orders })
     }
 
@@ -119,7 +119,7 @@ impl Lender {
     }
 }
 
-struct Keeper {
+struct Supervisor {
     /// The binary's path, which leads to the new binary after an upgrade.
     program: PathBuf,
     config_dir: PathBuf,
@@ -127,7 +127,7 @@ struct Keeper {
     child: Option<Child>,
 }
 
-impl Keeper {
+impl Supervisor {
     fn run(mut self, told: &mpsc::Receiver<Order>) {
         let (mut keeps, since) = (true, Instant::now());
         let (mut backoff, mut not_before) = (Backoff::default(), Duration::ZERO);

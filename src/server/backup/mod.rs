@@ -40,10 +40,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maintains a backup on `disk` whenever the leader wants one there. Runs until the future is
 /// dropped.
 pub(super) async fn keep(disk: Arc<dyn Disk>, shared: Arc<Shared>, monitors: Arc<MonitorLinks>) {
-    let mut keeper = Keeper { disk, shared, monitors, backup: None };
+    let mut custodian = Custodian { disk, shared, monitors, backup: None };
     let mut is_complaining = false;
     loop {
-        let rest = match keeper.step().await {
+        let rest = match custodian.step().await {
             Ok(rest) => {
                 is_complaining = false;
                 rest
@@ -61,7 +61,7 @@ pub(super) async fn keep(disk: Arc<dyn Disk>, shared: Arc<Shared>, monitors: Arc
     }
 }
 
-struct Keeper {
+struct Custodian {
     disk: Arc<dyn Disk>,
     shared: Arc<Shared>,
     monitors: Arc<MonitorLinks>,
@@ -69,7 +69,7 @@ struct Keeper {
     backup: Option<Arc<Mutex<Backup>>>,
 }
 
-impl Keeper {
+impl Custodian {
     /// Polls the leader once and applies its reply. Returns the delay until the next poll.
     async fn step(&mut self) -> io::Result<Duration> {
         let backup = self.open().await?;

@@ -24,7 +24,7 @@ impl Store {
         if self.scan_stage().is_some() {
             return Vec::new();
         }
-        let _claim = self.claims.take(ids.to_vec());
+        let _guard = self.shard_locks.take(ids.to_vec());
         let (mut files, mut packed, mut gone) = (Vec::new(), Vec::new(), Vec::new());
         for &id in ids {
             let mut index = self.index.write();

@@ -20,7 +20,6 @@
 //!
 //! `probe` tests whether the disk works, and `scan::retry` rereads the parts that have failed.
 
-mod claims;
 mod deletion;
 #[cfg(test)]
 mod error_tests;
@@ -36,6 +35,7 @@ mod packs;
 mod probe;
 mod scan;
 pub(super) mod segment;
+mod shard_locks;
 mod sorted;
 mod space;
 #[cfg(test)]
@@ -50,7 +50,6 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quick_cache::sync::Cache;
 
-use self::claims::Claims;
 use self::deletion::Stray;
 use self::files::Files;
 #[cfg(test)]
@@ -61,6 +60,7 @@ use self::packs::{PACKS, Packs};
 pub(crate) use self::probe::{Activity, DiskState};
 pub(crate) use self::scan::Scan;
 use self::scan::{Retries, Retry};
+use self::shard_locks::ShardLocks;
 pub(crate) use self::space::Limits;
 use self::space::{Capacity, Purpose};
 use crate::codec::checksum;
@@ -116,7 +116,7 @@ pub struct Store {
     index: RwLock<Index>,
     /// `None` once the scan has ended.
     scan_stage: RwLock<Option<ScanStage>>,
-    claims: Claims,
+    shard_locks: ShardLocks,
     capacity: Capacity,
     tables: Cache<ShardId, Arc<Vec<u32>>>,
     lost: Mutex<Vec<ShardId>>,
@@ -198,7 +198,7 @@ impl Store {
             cluster,
             index: RwLock::default(),
             scan_stage: RwLock::new(Some(ScanStage::Packs)),
-            claims: Claims::default(),
+            shard_locks: ShardLocks::default(),
             capacity: Capacity::new(limits),
             tables: Cache::new(TABLES_MAX),
             lost: Mutex::default(),
@@ -327,7 +327,7 @@ impl Store {
         }
         let head = check_image(id, self.cluster, image)?;
         let hash = head.header.hash;
-        let _claim = self.claims.take(vec![id]);
+        let _guard = self.shard_locks.take(vec![id]);
         let known = self.index.read().get_any(id);
         match known {
             Some(entry) if entry.hash != hash => return Err(Refusal::OtherContent),

@@ -1,7 +1,7 @@
 //! A partial failure that lasts for two minutes, and the checks that run before it is healed.
 //!
 //! A process on a dead disk or behind a firewall still sends heartbeats, so `status` is no witness
-//! here. The cluster gets a minute to notice the fault. Its claims are then compared with the
+//! here. The cluster gets a minute to notice the fault. Its reports are then compared with the
 //! [`truth`] about the simulated disks and links, and a [`visitor`] tests each answer of
 //! `safe-to-stop`. After the healing, all warnings must go away by themselves.
 

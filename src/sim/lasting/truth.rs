@@ -1,4 +1,4 @@
-//! Compares the cluster's claims with the state of the simulated disks and links.
+//! Compares the cluster's reports with the state of the simulated disks and links.
 
 use crate::env::disk::Disk;
 use crate::env::sim::disk::SimDisk;

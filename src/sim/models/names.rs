@@ -326,7 +326,7 @@ mod tests {
 
     const JOB: Name = (TOP, 'a');
 
-    fn claim(name: char) -> Call {
+    fn take_job(name: char) -> Call {
         Call::Change(
             Change::Rename { from: JOB, to: (TOP, name), replaces: false, leaves: None },
             Some(Ok(())),
@@ -349,16 +349,16 @@ mod tests {
 
     #[test]
     fn an_unsaved_change_is_undone_only_with_its_session() {
-        assert!(!is_explained(&[(1, 3, claim('b')), (2, 2, Call::Lookup(JOB, Some(7)))]));
-        let undone = [(1, 1, claim('b')), (2, 2, Call::Lookup(JOB, Some(7)))];
+        assert!(!is_explained(&[(1, 3, take_job('b')), (2, 2, Call::Lookup(JOB, Some(7)))]));
+        let undone = [(1, 1, take_job('b')), (2, 2, Call::Lookup(JOB, Some(7)))];
         assert!(is_explained(&[&undone[..], &[(2, 2, Call::List(TOP, ['b'].into()))]].concat()));
-        let seen = [(1, 1, claim('b')), (2, 2, Call::Lookup(JOB, None))];
+        let seen = [(1, 1, take_job('b')), (2, 2, Call::Lookup(JOB, None))];
         assert!(!is_explained(&[&seen[..], &undone[1..]].concat()));
     }
 
     #[test]
-    fn a_lost_claim_is_reported_by_fsync() {
-        let twice = [(1, 1, claim('b')), (2, 2, claim('c'))];
+    fn a_lost_rename_is_reported_by_fsync() {
+        let twice = [(1, 1, take_job('b')), (2, 2, take_job('c'))];
         assert!(is_explained(
             &[&twice[..], &[(1, 3, Call::Reported(7)), (1, 3, Call::SyncFile(7))]].concat()
         ));

@@ -179,7 +179,7 @@ impl Locker<'_> {
             let bytes = self.draw_bytes(pick(random, &[usual, usual, 1 - usual]));
             let strength = pick(random, &[Unlocked, Shared, Shared, Exclusive, Exclusive]);
             match random.below(8) {
-                0 => self.claim_and_set(bytes, strength).await?,
+                0 => self.create_and_set(bytes, strength).await?,
                 1 | 2 if self.style != Style::Flock => {
                     self.test(bytes, strength.max(Shared)).await?;
                 }
@@ -200,13 +200,13 @@ impl Locker<'_> {
     }
 
     /// Creates a name that the mount can defer, and then changes a lock.
-    async fn claim_and_set(&mut self, bytes: Range<usize>, strength: Strength) -> Option<()> {
+    async fn create_and_set(&mut self, bytes: Range<usize>, strength: Strength) -> Option<()> {
         let (program @ Locks { history, .. }, before) = (self.program, self.timeline.most());
         let (_, dir) = program.make(self.mount, program.dir, FileKind::Directory).await?;
-        let (span, claim) = program.make(self.mount, dir, FileKind::Fifo).await?;
+        let (span, marker) = program.make(self.mount, dir, FileKind::Fifo).await?;
         self.set(bytes, strength).await?;
         let is_due = self.timeline.most() != before && span.first == self.timeline.owner;
-        if is_due && stored(history.cluster, claim).is_none() {
+        if is_due && stored(history.cluster, marker).is_none() {
             history.fail(
                 Checker::Locks,
                 history.now(),

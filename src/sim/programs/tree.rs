@@ -46,7 +46,7 @@ pub(in crate::sim) enum Step {
     /// Renames a file, perhaps into another directory or over another file, and may leave a
     /// whiteout.
     Move,
-    /// Renames a file and syncs it, as a worker claims a job.
+    /// Renames a file and syncs it, as a worker takes a job. No Kubernetes claim is involved.
     Claim,
     SyncDirectory,
 }

@@ -32,7 +32,7 @@ pub(super) struct Files<'a> {
     /// Held while a large file is read.
     pub(super) large: Mutex<()>,
     /// The copies with additional links that were kept for an original, by inode number.
-    pub(super) claimed: Mutex<HashSet<u64>>,
+    pub(super) reused: Mutex<HashSet<u64>>,
 }
 
 /// One name of a file, and what the destination has there.
@@ -145,7 +145,7 @@ impl Files<'_> {
                 Check::Times => false,
                 Check::Content if self.destination.abilities.link_counts => {
                     let links = copies().filter(|(_, it)| it.ino() == old.ino()).count() as u64;
-                    old.nlink() > links && !self.claim(wanted.0, old)?
+                    old.nlink() > links && !self.try_reuse(wanted.0, old)?
                 }
                 Check::Content => {
                     self.ledger.is_new(name.path)
@@ -167,12 +167,12 @@ impl Files<'_> {
 
     /// Returns true if an original may keep a copy that has additional links, for example among the
     /// replaced files. That is safe in a run that compares all files, because any other original
-    /// that shares the copy then fails to claim it, and gets a new one.
-    fn claim(&self, original: Original<'_>, copy: &Metadata) -> Result<bool, PathError> {
+    /// that shares the copy then fails to reuse it, and gets a new one.
+    fn try_reuse(&self, original: Original<'_>, copy: &Metadata) -> Result<bool, PathError> {
         let compares_all = self.ledger.doubts().below(Path::new("")) == Some(Check::Content);
         Ok(compares_all
             && self.destination.has_attributes(original, copy)?
-            && self.claimed.lock().insert(copy.ino()))
+            && self.reused.lock().insert(copy.ino()))
     }
 
     fn has_content(

@@ -115,7 +115,7 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     }
     let source = Source::open(&tree, target, &volumes, &name)?;
     let mut state = match earlier {
-        Some(state) => record.claim(state, &name, |state| destination.save(state))?,
+        Some(state) => record.register_next(state, &name, |state| destination.save(state))?,
         None => State::new(origin, snapshot.time.seconds),
     };
 

@@ -41,9 +41,9 @@ impl<'a, 'b> Reconciler<'a, 'b> {
         source: &'a Source<'b>,
         ledger: &'a Ledger<'a>,
     ) -> Self {
-        let (large, claimed, directories, linked, failed) = Default::default();
+        let (large, reused, directories, linked, failed) = Default::default();
         let (destination, tally) = (ledger.destination, Tally::new(progress));
-        let files = Files { job, destination, ledger, tally, large, claimed };
+        let files = Files { job, destination, ledger, tally, large, reused };
         Self { source, files, directories, linked, failed }
     }
 

@@ -68,7 +68,7 @@ impl<'a> Record<'a> {
 
     /// Records that an existing mirror needs the snapshot `next` too. If its ID belongs to another
     /// copy, it first gets a new one, which `save` must make durable.
-    pub(super) fn claim(
+    pub(super) fn register_next(
         &self,
         mut state: State,
         next: &String,

@@ -161,8 +161,8 @@ impl<'a> Planner<'a> {
                 files[index].push(path);
             }
         }
-        let mut claimed = HashSet::new();
-        files.iter().for_each(|names| self.plan_file(names, &mut claimed));
+        let mut reused = HashSet::new();
+        files.iter().for_each(|names| self.plan_file(names, &mut reused));
     }
 
     fn is_skipped(&self, path: &Path) -> bool {
@@ -237,8 +237,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Plans all the names of one file. `claimed` holds the present inodes that other files keep.
-    fn plan_file(&mut self, names: &[&'a Path], claimed: &mut HashSet<u64>) {
+    /// Plans all the names of one file. `reused` holds the present inodes that other files keep.
+    fn plan_file(&mut self, names: &[&'a Path], reused: &mut HashSet<u64>) {
         let (wanted, tree) = (self.wanted, self.present);
         let present =
             |path: &Path| tree.nodes.get(path).map(|is| is.stat).filter(|is| !is.is_dir());
@@ -248,7 +248,7 @@ impl<'a> Planner<'a> {
             *links.entry(is.ino).or_default() += 1;
         }
         let kept = names.iter().find_map(|path| {
-            let is = present(path).filter(|is| !claimed.contains(&is.ino))?;
+            let is = present(path).filter(|is| !reused.contains(&is.ino))?;
             // Only the original inode is changed or gets new names, because another user may have
             // any other one open. Nothing may change under a name that is not being restored.
             let is_original = is.may_be(&was.stat);
@@ -268,7 +268,7 @@ impl<'a> Planner<'a> {
         });
         let mut first = kept.as_ref().map(|(path, ..)| *path);
         let kept_ino = kept.as_ref().map(|(_, is, _)| is.ino);
-        claimed.extend(kept_ino);
+        reused.extend(kept_ino);
         if let Some((path, is, Some(action))) = kept {
             self.add(path, was, Some(is), action);
         }

@@ -49,7 +49,7 @@ pub(crate) fn cover(runs: &[Segment]) -> Vec<(&Arc<StripeRecord>, Range<u32>)> {
 }
 
 /// Returns the short runs among `later` that a disk can read with the `needed` ones without a seek.
-pub(crate) fn followers<'a>(
+pub(crate) fn adjacent<'a>(
     needed: impl Iterator<Item = &'a Segment>,
     mut later: Vec<Segment>,
 ) -> Vec<Segment> {
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn only_short_neighbours_in_the_stripe_follow_a_run() {
         let later = segments(&[(1, 4, 4), (2, 4, 4), (1, 8, 4), (1, 12, 1 << 20), (1, 0, 2)]);
-        let found = followers(segments(&[(1, 2, 2)]).iter(), later);
+        let found = adjacent(segments(&[(1, 2, 2)]).iter(), later);
         assert_eq!(Vec::from_iter(found.into_iter().map(|run| run.range)), [0..4, 8..12]);
     }
 

@@ -3,8 +3,8 @@
 //! In a volume with a quota, the client reserves space at the monitors before it buffers data, so
 //! that `write` itself can report that the quota is exhausted. This module tracks the bytes that
 //! are buffered but uncommitted, the bytes that are reserved, and the bytes that admitted writers
-//! are about to buffer ([`Budgets::claim`]). No writer is admitted beyond the reservation, so data
-//! that was accepted from a program is never refused at commit time.
+//! are about to buffer ([`Budgets::earmark`]). No writer is admitted beyond the reservation, so
+//! data that was accepted from a program is never refused at commit time.
 //!
 //! The client never counts more reserved space than the monitors do. The monitors deduct only the
 //! bytes that a commit adds, whereas the client deducts all of its bytes, including overwrites. The
@@ -22,7 +22,7 @@ pub(crate) struct Budgets(BTreeMap<VolumeId, Budget>);
 #[derive(Debug, Default)]
 struct Budget {
     uncommitted: u64,
-    claimed: u64,
+    earmarked: u64,
     /// A lower bound on the bytes reserved at the monitors.
     reserved: u64,
     /// The session that owns the reservation. A reservation ends with its session.
@@ -98,23 +98,23 @@ impl Budgets {
     }
 
     /// Admits a writer that will buffer up to `bytes`, if the reservation covers them.
-    /// [`Self::unclaim`] must follow once they are [`Self::buffered`].
-    pub(crate) fn claim(&mut self, volume: VolumeId, session: SessionId, bytes: u64) -> bool {
+    /// [`Self::release_earmark`] must follow once they are [`Self::buffered`].
+    pub(crate) fn earmark(&mut self, volume: VolumeId, session: SessionId, bytes: u64) -> bool {
         let budget = self.0.entry(volume).or_default();
-        let covered = budget.uncommitted + budget.claimed + bytes <= budget.reserved_for(session);
-        budget.claimed += if covered { bytes } else { 0 };
+        let covered = budget.uncommitted + budget.earmarked + bytes <= budget.reserved_for(session);
+        budget.earmarked += if covered { bytes } else { 0 };
         covered
     }
 
-    pub(crate) fn unclaim(&mut self, volume: VolumeId, bytes: u64) {
+    pub(crate) fn release_earmark(&mut self, volume: VolumeId, bytes: u64) {
         let budget = self.0.entry(volume).or_default();
-        budget.claimed = budget.claimed.saturating_sub(bytes);
+        budget.earmarked = budget.earmarked.saturating_sub(bytes);
     }
 
     /// Returns the reservation that is needed to buffer `bytes` more.
     pub(crate) fn ask(&self, volume: VolumeId, bytes: u64) -> Reservation {
         let budget = self.0.get(&volume);
-        let held = budget.map_or(0, |budget| budget.uncommitted + budget.claimed);
+        let held = budget.map_or(0, |budget| budget.uncommitted + budget.earmarked);
         Reservation { bytes: held + bytes, spent: budget.map_or(0, |budget| budget.spent) }
     }
 
@@ -141,7 +141,7 @@ impl Budgets {
     pub(crate) fn idle(&mut self, session: SessionId) -> Vec<(VolumeId, Reservation)> {
         let mut idle = Vec::new();
         for (id, budget) in &mut self.0 {
-            let held = budget.uncommitted + budget.claimed;
+            let held = budget.uncommitted + budget.earmarked;
             let has_excess = budget.is_inherited || budget.reserved_for(session) > held;
             if !std::mem::take(&mut budget.used) && has_excess {
                 (budget.reserved, budget.is_inherited) = (budget.reserved.min(held), false);
@@ -181,14 +181,14 @@ mod tests {
     }
 
     #[test]
-    fn claims_beyond_the_reservation_are_refused() {
+    fn earmarks_beyond_the_reservation_are_refused() {
         let mut budgets = reserved(100);
-        assert!(budgets.claim(V, S, 60));
-        assert!(!budgets.claim(V, S, 41), "the other is about to write");
+        assert!(budgets.earmark(V, S, 60));
+        assert!(!budgets.earmark(V, S, 41), "the other is about to write");
         budgets.buffered(V, 0, 50);
-        budgets.unclaim(V, 60);
-        assert!(budgets.claim(V, S, 50));
-        assert!(!budgets.claim(V, SessionId(2), 0), "the reservation is another session's");
+        budgets.release_earmark(V, 60);
+        assert!(budgets.earmark(V, S, 50));
+        assert!(!budgets.earmark(V, SessionId(2), 0), "the reservation is another session's");
         assert_eq!(budgets.ask(V, 10).bytes, 110);
     }
 
@@ -218,8 +218,8 @@ mod tests {
         budgets.spent(V, 100);
         budgets.done(V, 100);
         assert!(budgets.granted(V, S, asked, 140));
-        assert!(budgets.claim(V, S, 40));
-        assert!(!budgets.claim(V, S, 1));
+        assert!(budgets.earmark(V, S, 40));
+        assert!(!budgets.earmark(V, S, 1));
     }
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
         assert_eq!(budgets.idle(S), [], "it was written to");
         let asked = Reservation { bytes: 30, spent: 0 };
         assert_eq!(budgets.idle(S), [(V, asked)]);
-        assert!(!budgets.claim(V, S, 1), "from here on it is not to be had");
+        assert!(!budgets.earmark(V, S, 1), "from here on it is not to be had");
         assert_eq!(budgets.idle(S), [], "once is enough");
     }
 }

@@ -305,8 +305,8 @@ impl<'a> Look<'a> {
 
     fn orphan(&mut self, ((session, ino), _): <Orphan as Pairs>::Parsed) -> Checked {
         let inode = get(self.read, &keys::inode(ino))?;
-        let has_keeper = session == NOBODY || self.has_session(session)?;
-        self.demand(has_keeper && inode.is_some_and(|inode| inode.nlink == 0), || {
+        let has_pinner = session == NOBODY || self.has_session(session)?;
+        self.demand(has_pinner && inode.is_some_and(|inode| inode.nlink == 0), || {
             format!("session {session} keeps inode {ino} for no reason")
         });
         Ok(())

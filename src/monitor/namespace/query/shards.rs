@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::keys::{self, IdKind};
-use super::super::moves::{is_surplus, is_unclaimed};
+use super::super::moves::{has_no_pending_order, is_surplus};
 use super::super::records::{Range, Stripe};
 use super::super::stripes::{open_range, ranges_of};
 use super::super::txn::{exists, get, scan};
@@ -227,7 +227,7 @@ pub(crate) fn compare(
                 missing.remove(&shard);
             }
         } else if may_delete && live.is_some() {
-            surplus.extend(is_unclaimed(read, server, shard)?.then_some(shard));
+            surplus.extend(has_no_pending_order(read, server, shard)?.then_some(shard));
         } else if may_delete && is_garbage(read, server, shard, stripe.as_ref())? {
             garbage.push(shard);
         }

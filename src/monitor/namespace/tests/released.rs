@@ -188,8 +188,8 @@ fn files_in_pieces(world: &mut World) {
     world.op(0, Op::Punch { ino: punched, offset, length, mtime }).unwrap();
     world.op(0, truncate(truncated, 70 * BLOCK + 7)).unwrap();
     world.op(0, unlink(Ino::ROOT, "removed")).unwrap();
-    let keeper = world.session(1);
-    world.propose(0, unlink(Ino::ROOT, "kept open"), &[keeper]);
+    let pinner = world.session(1);
+    world.propose(0, unlink(Ino::ROOT, "kept open"), &[pinner]);
     let tagged = world.file(0, "tagged");
     for number in 0..900 {
         let name = format!("user.{number}").into_bytes();

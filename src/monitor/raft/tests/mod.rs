@@ -149,8 +149,8 @@ impl Node {
         assert_eq!(outcomes, expected.collect::<Vec<_>>());
     }
 
-    fn keeper(&self) -> Keeper {
-        Keeper::new(&self.raft, self.persisted.clone())
+    fn compactor(&self) -> Compactor {
+        Compactor::new(&self.raft, self.persisted.clone())
     }
 }
 
@@ -226,7 +226,7 @@ async fn the_log_is_purged_only_up_to_the_persisted_state() {
     let live = dir.path().join("live");
     let node = start(&live).await;
     copy_dir(&live.join("store"), &dir.path().join("old/store"));
-    let mut keeper = node.keeper().with_bytes(20_000, 6000, 12_000);
+    let mut compactor = node.compactor().with_bytes(20_000, 6000, 12_000);
     let log = node.raft.inner.log.clone();
     // A snapshot transfer that never finishes must not block purging forever.
     let transfers = node.raft.inner.transfers.clone();
@@ -236,22 +236,22 @@ async fn the_log_is_purged_only_up_to_the_persisted_state() {
     assert_eq!(log.purged(), None);
     let mut persisted = node.persisted.clone();
     persisted.borrow_and_update();
-    keeper.tick().await.unwrap();
+    compactor.tick().await.unwrap();
     persisted.changed().await.unwrap();
     let covered = persisted.borrow().unwrap().index;
-    // openraft may learn of the persist after us: the keeper asks again with every tick.
-    let purged_beyond = async |keeper: &mut Keeper, before| {
+    // openraft may learn of the persist after us: the compactor asks again with every tick.
+    let purged_beyond = async |compactor: &mut Compactor, before| {
         let began = Instant::now();
         while log.purged() <= before {
             assert!(began.elapsed() < Duration::from_secs(30), "nothing is purged");
             transfers.advanced();
-            keeper.tick().await.unwrap();
+            compactor.tick().await.unwrap();
         }
         log.purged()
     };
-    let little = purged_beyond(&mut keeper, None).await;
-    keeper = keeper.with_bytes(20_000, 6000, 6000);
-    purged_beyond(&mut keeper, little).await;
+    let little = purged_beyond(&mut compactor, None).await;
+    compactor = compactor.with_bytes(20_000, 6000, 6000);
+    purged_beyond(&mut compactor, little).await;
     assert!(log.purged().unwrap().index <= covered);
     assert!(log.purged().unwrap().index > 100, "{:?}", log.purged());
     node.propose(2000..2010).await;

@@ -6,11 +6,11 @@ use crate::wire::backup::{Ask, Progress, Turn};
 use crate::wire::shards::ShardId;
 
 /// Asks for the next part of a backup until the leader sends one.
-async fn next_turn(keeper: &(Peer, ServerId, Epoch), progress: Option<Progress>) -> Turn {
-    let request = Request::Backup(Ask { server: keeper.1, is_holder: true, progress });
+async fn next_turn(custodian: &(Peer, ServerId, Epoch), progress: Option<Progress>) -> Turn {
+    let request = Request::Backup(Ask { server: custodian.1, is_holder: true, progress });
     let since = Instant::now();
     loop {
-        match keeper.0.call(&request).await {
+        match custodian.0.call(&request).await {
             Response::Backup(Turn::Later) => assert!(since.elapsed() < LONG, "nothing is sent"),
             Response::Backup(turn) => return turn,
             other => panic!("{other:?}"),
@@ -23,14 +23,14 @@ async fn next_turn(keeper: &(Peer, ServerId, Epoch), progress: Option<Progress>)
 fn a_backup_is_not_copied_again_after_a_clean_restart() {
     simulate(async || {
         let (cluster, at) = Cluster::new().started().await;
-        let keeper = server(&cluster, &at, "a").await;
-        let Turn::First(copy) = next_turn(&keeper, None).await else { panic!("no copy begins") };
+        let custodian = server(&cluster, &at, "a").await;
+        let Turn::First(copy) = next_turn(&custodian, None).await else { panic!("no copy begins") };
         Client::open(&cluster, &at).await.create(b"file").await;
         at.stop().await;
 
         let at = cluster.start().await;
-        let keeper = server(&cluster, &at, "a").await;
-        let turn = next_turn(&keeper, Some(copy.progress)).await;
+        let custodian = server(&cluster, &at, "a").await;
+        let turn = next_turn(&custodian, Some(copy.progress)).await;
         let Turn::Next(part) = turn else { panic!("the backup starts over") };
         assert!(part.changes.iter().any(|(key, _)| key.ends_with(b"file")));
         at.stop().await;

@@ -6,13 +6,13 @@ use super::*;
 fn another_session_cannot_open_a_removed_file() {
     simulate(async || {
         let (cluster, monitor) = Cluster::new().started().await;
-        let mut keeper = Client::open(&cluster, &monitor).await;
+        let mut pinner = Client::open(&cluster, &monitor).await;
         let other = Client::open(&cluster, &monitor).await;
-        let ino = keeper.create(b"file").await;
-        keeper.mutate(Op::Release { ino }).await.unwrap();
-        keeper.mutate(unlink(b"file")).await.unwrap();
+        let ino = pinner.create(b"file").await;
+        pinner.mutate(Op::Release { ino }).await.unwrap();
+        pinner.mutate(unlink(b"file")).await.unwrap();
         assert_eq!(other.ask(Query::Open { ino, generation: 2 }).await, Err(Errno::Stale));
-        assert!(keeper.ask(Query::Open { ino, generation: 2 }).await.is_ok());
+        assert!(pinner.ask(Query::Open { ino, generation: 2 }).await.is_ok());
         monitor.stop().await;
     });
 }

@@ -3,7 +3,7 @@
 //!
 //! A retry never repeats a step of the scan, which would delete indexed shards as duplicates. It
 //! only removes damage marks and adds missing index entries. Puts and deletions run meanwhile, so
-//! it reads each head under the shard's claim.
+//! it reads each head under the shard's lock.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -126,7 +126,7 @@ impl Store {
     }
 
     fn rescan_record(&self, file: &dyn DiskFile, id: ShardId, record: Record) -> io::Result<()> {
-        let _claim = self.claims.take(vec![id]);
+        let _guard = self.shard_locks.take(vec![id]);
         let known = self.index.read().get_any(id);
         match known {
             Some(known) if known.place == Place::Pack(record) => {}
@@ -143,7 +143,7 @@ impl Store {
     }
 
     fn rescan_file(&self, id: ShardId) -> io::Result<()> {
-        let _claim = self.claims.take(vec![id]);
+        let _guard = self.shard_locks.take(vec![id]);
         let known = self.index.read().get_any(id);
         match known {
             None => large::take_back(self, id)?,

@@ -30,7 +30,7 @@ stories! { delegated_locks_behave_like_ordinary_ones:
     an_upgrade_waits_for_a_requested_delegation,
     an_upgrade_returns_a_held_delegation,
     an_upgrade_waits_for_a_return,
-    a_lock_fails_if_the_claim_before_it_is_lost,
+    a_lock_fails_if_the_creation_before_it_is_lost,
 }
 
 impl Client<'_> {
@@ -80,13 +80,13 @@ fn is_request(request: &Request) -> bool {
 async fn a_lock_call_waits_for_the_deferred_operations(client: &Client<'_>) {
     let ((ino, handle), dir) = (client.delegated().await, client.make_directory().await);
     for (name, mode) in [("lock", Some(Exclusive)), ("unlock", None)] {
-        let claim = client.make_deferred(dir, name).await;
+        let marker = client.make_deferred(dir, name).await;
         client.try_lock(handle, Lock { mode, ..byte(5, 1, Exclusive) }).await.unwrap();
-        assert!(client.stored(claim).is_some() && client.are_locks_delegated(ino));
+        assert!(client.stored(marker).is_some() && client.are_locks_delegated(ino));
     }
 }
 
-async fn a_lock_fails_if_the_claim_before_it_is_lost(client: &Client<'_>) {
+async fn a_lock_fails_if_the_creation_before_it_is_lost(client: &Client<'_>) {
     let ((_, handle), dir) = (client.create().await, client.make_directory().await);
     client.tap.is_paused.send_replace(true);
     client.make_deferred(dir, "job").await;

@@ -121,29 +121,29 @@ impl Cache {
         }
     }
 
-    /// Claims the next blocks in a range that are neither cached nor being fetched. The caller must
-    /// fetch them, and then call [`Self::arrived`] or [`Self::failed`].
-    pub(crate) fn claim(&mut self, shard: Shard, range: &Range<u32>) -> Option<Range<u32>> {
+    /// Reserves the next blocks in a range that are neither cached nor being fetched. The caller
+    /// must fetch them, and then call [`Self::arrived`] or [`Self::failed`].
+    pub(crate) fn reserve(&mut self, shard: Shard, range: &Range<u32>) -> Option<Range<u32>> {
         let missing = |part| match part {
             Part::Missing(missing) => Some(missing),
             _ => None,
         };
         let mut missing = self.parts(shard, range).into_iter().filter_map(missing);
-        let mut claimed = missing.next()?;
+        let mut reserved = missing.next()?;
         let reaches = |from: u32| (from + RUN_MAX).min(range.end);
-        for next in missing.take_while(|next| next.start < reaches(claimed.start)) {
-            if next.start - claimed.end >= ISLAND || self.is_coming(shard, claimed.end) {
+        for next in missing.take_while(|next| next.start < reaches(reserved.start)) {
+            if next.start - reserved.end >= ISLAND || self.is_coming(shard, reserved.end) {
                 break;
             }
-            claimed.end = next.end;
+            reserved.end = next.end;
         }
-        claimed.end = claimed.end.min(reaches(claimed.start));
-        let islands = self.runs.range((shard, claimed.start)..(shard, claimed.end));
+        reserved.end = reserved.end.min(reaches(reserved.start));
+        let islands = self.runs.range((shard, reserved.start)..(shard, reserved.end));
         for island in islands.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.remove(island);
         }
-        self.insert((shard, claimed.start), claimed.end - claimed.start, None);
-        Some(claimed)
+        self.insert((shard, reserved.start), reserved.end - reserved.start, None);
+        Some(reserved)
     }
 
     pub(crate) fn arrived(&mut self, shard: Shard, first: u32, data: Bytes) {
@@ -160,7 +160,7 @@ impl Cache {
         }
     }
 
-    /// Records that the fetch of the run claimed at `first` has failed.
+    /// Records that the fetch of the run reserved at `first` has failed.
     pub(crate) fn failed(&mut self, shard: Shard, first: u32) {
         if self.is_coming(shard, first) {
             self.remove((shard, first));

@@ -25,7 +25,7 @@ fn fetch(cache: &mut Cache, shard: Shard, range: Range<u32>) {
 fn a_range_splits_into_cached_pending_and_missing_parts() {
     let mut cache = Cache::new(MIB);
     fetch(&mut cache, shard(1), 4..8);
-    assert_eq!(cache.claim(shard(1), &(10..12)), Some(10..12));
+    assert_eq!(cache.reserve(shard(1), &(10..12)), Some(10..12));
     let parts = cache.parts(shard(1), &(2..14));
     let expected = [
         Part::Missing(2..4),
@@ -41,14 +41,14 @@ fn a_range_splits_into_cached_pending_and_missing_parts() {
 }
 
 #[test]
-fn nothing_is_claimed_twice_unless_it_failed() {
+fn nothing_is_reserved_twice_unless_it_failed() {
     let mut cache = Cache::new(8 * MIB);
     let all = 0..1100;
-    assert_eq!(cache.claim(shard(1), &all), Some(0..1024));
-    assert_eq!(cache.claim(shard(1), &all), Some(1024..1100));
-    assert_eq!(cache.claim(shard(1), &all), None);
+    assert_eq!(cache.reserve(shard(1), &all), Some(0..1024));
+    assert_eq!(cache.reserve(shard(1), &all), Some(1024..1100));
+    assert_eq!(cache.reserve(shard(1), &all), None);
     cache.failed(shard(1), 1024);
-    assert_eq!(cache.claim(shard(1), &all), Some(1024..1100));
+    assert_eq!(cache.reserve(shard(1), &all), Some(1024..1100));
 }
 
 #[test]
@@ -57,9 +57,9 @@ fn few_blocks_that_are_there_do_not_cost_another_call() {
     fetch(&mut cache, shard(1), 20..21);
     fetch(&mut cache, shard(1), 100..150);
     let all = 0..256;
-    assert_eq!(cache.claim(shard(1), &all), Some(0..100));
-    assert_eq!(cache.claim(shard(1), &all), Some(150..256));
-    assert_eq!(cache.claim(shard(1), &all), None);
+    assert_eq!(cache.reserve(shard(1), &all), Some(0..100));
+    assert_eq!(cache.reserve(shard(1), &all), Some(150..256));
+    assert_eq!(cache.reserve(shard(1), &all), None);
     assert_eq!(cache.recent.runs.len(), 3);
 }
 
@@ -117,9 +117,13 @@ impl Reader {
         let fetch = self.ahead.read(&range, size, cache.capacity());
         if let Some(fetch) = fetch {
             let blocks = block(fetch.start)..block(fetch.end);
-            while let Some(claimed) = cache.claim(shard(self.file), &blocks) {
-                self.called(claimed.end - claimed.start);
-                cache.arrived(shard(self.file), claimed.start, data(claimed.end - claimed.start));
+            while let Some(reserved) = cache.reserve(shard(self.file), &blocks) {
+                self.called(reserved.end - reserved.start);
+                cache.arrived(
+                    shard(self.file),
+                    reserved.start,
+                    data(reserved.end - reserved.start),
+                );
             }
         }
         let blocks = block(range.start)..block(range.end);

@@ -203,7 +203,7 @@ impl Leadership {
     ) -> Result<(), Refusal> {
         if is_done {
             let kept = fence.removes().into_iter().flat_map(|Removal { ino, pinned_by }| {
-                pinned_by.into_iter().map(move |keeper| (keeper, ino))
+                pinned_by.into_iter().map(move |pinner| (pinner, ino))
             });
             return self.let_go(kept.collect()).await;
         }

@@ -1,4 +1,5 @@
-//! Chooses the servers that keep metadata backups, and tracks the age of each backup.
+//! Chooses the servers that keep metadata backups (the custodians), and tracks the age of each
+//! backup.
 //!
 //! A backup is needed when the monitors are lost, possibly along with some servers. So there is one
 //! more backup than the number of servers that may be lost, and at least [`COPIES_MIN`], each in a
@@ -21,8 +22,9 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// `status` warns if the newest backup is older than this.
 const AGE_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// Deletions do not wait for a keeper that has not asked for this long. Keepers ask every second.
-const KEEPER_TIMEOUT: Duration = Duration::from_secs(4);
+/// Deletions do not wait for a custodian that has not asked for this long. Custodians ask every
+/// second.
+const CUSTODIAN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Deletions wait for a first copy only while it has advanced within this time.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,9 +38,9 @@ pub(crate) struct Backups {
     begun: Duration,
     /// The servers that have a backup, each with the last time at which it was current, if known.
     holders: BTreeMap<ServerId, Option<Duration>>,
-    /// The state that each keeper with a complete backup has synced, and when it said so.
+    /// The state that each custodian with a complete backup has synced, and when it said so.
     synced: BTreeMap<ServerId, (OpSeq, Duration)>,
-    /// When a keeper last worked on a new copy.
+    /// When a custodian last worked on a new copy.
     copied: Duration,
     /// The latest state that a deletion or a command needs the backups to have.
     wanted: OpSeq,
@@ -67,7 +69,7 @@ impl Backups {
         }
     }
 
-    /// Records that a keeper has synced a complete backup of `state`, or is making a new copy
+    /// Records that a custodian has synced a complete backup of `state`, or is making a new copy
     /// (`None`).
     pub(crate) fn kept(&mut self, server: ServerId, state: Option<OpSeq>, now: Duration) {
         if let Some(state) = state {
@@ -80,9 +82,9 @@ impl Backups {
         self.uncovered.take_if(|(order, _)| covered >= Some(*order));
     }
 
-    /// Returns the latest state that all keepers that answer have synced.
+    /// Returns the latest state that all custodians that answer have synced.
     fn covered(&self, now: Duration) -> Option<OpSeq> {
-        let answering = self.synced.values().filter(|(_, at)| now < *at + KEEPER_TIMEOUT);
+        let answering = self.synced.values().filter(|(_, at)| now < *at + CUSTODIAN_TIMEOUT);
         answering.map(|(state, _)| *state).min()
     }
 
@@ -145,24 +147,24 @@ impl Backups {
         copies: usize,
         now: Duration,
     ) -> Duty {
-        let keepers = self.keepers(present, copies);
+        let custodians = self.custodians(present, copies);
         let is_holder = self.holders.contains_key(&server);
-        let is_whole = |keeper: &ServerId| matches!(self.holders.get(keeper), Some(Some(_)));
-        match keepers.contains(&server) {
+        let is_whole = |custodian: &ServerId| matches!(self.holders.get(custodian), Some(Some(_)));
+        match custodians.contains(&server) {
             true if is_holder || now >= self.begun + SETTLE_TIME => Duty::Keep,
-            false if is_holder && keepers.iter().all(is_whole) => Duty::Remove,
+            false if is_holder && custodians.iter().all(is_whole) => Duty::Remove,
             _ => Duty::Wait,
         }
     }
 
     /// Chooses at most one server per failure domain, preferring servers that already have a
     /// backup.
-    fn keepers(&self, present: &[(ServerId, &str)], copies: usize) -> BTreeSet<ServerId> {
+    fn custodians(&self, present: &[(ServerId, &str)], copies: usize) -> BTreeSet<ServerId> {
         let mut candidates = present.to_vec();
         candidates.sort_by_key(|(server, _)| (!self.holders.contains_key(server), *server));
         let mut domains = BTreeSet::new();
-        let keepers = candidates.into_iter().filter(|(_, domain)| domains.insert(*domain));
-        keepers.map(|(server, _)| server).take(copies).collect()
+        let custodians = candidates.into_iter().filter(|(_, domain)| domains.insert(*domain));
+        custodians.map(|(server, _)| server).take(copies).collect()
     }
 
     /// Returns a warning if the newest backup is too old, or if the backups lag behind deletions.
@@ -235,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_waits_for_every_keeper_that_answers() {
+    fn a_deletion_waits_for_every_custodian_that_answers() {
         let (mut backups, at) = (Backups::new(Duration::ZERO), Duration::from_secs);
         backups.kept(ServerId(1), Some(OpSeq(9)), at(20));
         backups.kept(ServerId(2), Some(OpSeq(5)), at(20));
@@ -243,7 +245,7 @@ mod tests {
         assert!(!backups.may_delete(OpSeq(7), false, at(21)));
         assert_eq!(backups.wanted(), OpSeq(7));
         backups.kept(ServerId(1), Some(OpSeq(9)), at(25));
-        assert!(backups.may_delete(OpSeq(7), false, at(25)), "the second keeper is silent");
+        assert!(backups.may_delete(OpSeq(7), false, at(25)), "the second custodian is silent");
         assert_eq!(backups.complaint(at(60)), None);
     }
 

@@ -1,7 +1,7 @@
 //! Tracks inodes that were recently recalled from one session for another.
 //!
 //! Such a directory is not delegated: the other sessions would recall it again at once, and would
-//! have to wait if its holder died. Also, where hosts claim jobs by renaming files, each claim must
+//! have to wait if its holder died. Also, where hosts take jobs by renaming files, each rename must
 //! be durable before the program continues.
 
 use std::collections::HashSet;

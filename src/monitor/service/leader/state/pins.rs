@@ -27,7 +27,7 @@ pub(crate) struct Pins {
     /// Each session's open inodes, with the generation of the newest open.
     sessions: HashMap<SessionId, HashMap<Ino, u64>>,
     /// The sessions that have each inode open. There is usually only one.
-    keepers: HashMap<Ino, SmallVec<[SessionId; 1]>>,
+    pinners: HashMap<Ino, SmallVec<[SessionId; 1]>>,
     fences: HashMap<Ino, u32>,
     /// The newest closed generation of each inode and session: first since `turned`, then in the
     /// period before.
@@ -61,7 +61,7 @@ impl Pins {
             return;
         }
         let newest = self.sessions.entry(session).or_default().entry(ino).or_insert_with(|| {
-            self.keepers.entry(ino).or_default().push(session);
+            self.pinners.entry(ino).or_default().push(session);
             0
         });
         *newest = generation.max(*newest);
@@ -95,7 +95,7 @@ impl Pins {
             return false;
         }
         if open.remove(&ino).is_some() {
-            self.forget_keeper(session, ino);
+            self.forget_pinner(session, ino);
         }
         true
     }
@@ -104,14 +104,14 @@ impl Pins {
     pub(crate) fn drop_older(&mut self, session: SessionId, generation: u64) {
         let Some(open) = self.sessions.get_mut(&session) else { return };
         let older: Vec<(Ino, u64)> = open.extract_if(|_, newest| *newest < generation).collect();
-        older.into_iter().for_each(|(ino, _)| self.forget_keeper(session, ino));
+        older.into_iter().for_each(|(ino, _)| self.forget_pinner(session, ino));
     }
 
-    fn forget_keeper(&mut self, session: SessionId, ino: Ino) {
-        if let Some(keepers) = self.keepers.get_mut(&ino) {
-            keepers.retain(|keeper| *keeper != session);
-            if keepers.is_empty() {
-                self.keepers.remove(&ino);
+    fn forget_pinner(&mut self, session: SessionId, ino: Ino) {
+        if let Some(pinners) = self.pinners.get_mut(&ino) {
+            pinners.retain(|pinner| *pinner != session);
+            if pinners.is_empty() {
+                self.pinners.remove(&ino);
             }
         }
     }
@@ -120,10 +120,10 @@ impl Pins {
     /// removed. Returns the sessions that have it open.
     pub(crate) fn fence(&mut self, ino: Ino) -> Vec<SessionId> {
         *self.fences.entry(ino).or_default() += 1;
-        let mut keepers =
-            self.keepers.get(&ino).map(|keepers| keepers.to_vec()).unwrap_or_default();
-        keepers.sort_unstable();
-        keepers
+        let mut pinners =
+            self.pinners.get(&ino).map(|pinners| pinners.to_vec()).unwrap_or_default();
+        pinners.sort_unstable();
+        pinners
     }
 
     pub(crate) fn is_open(&self, session: SessionId, ino: Ino) -> bool {
@@ -143,7 +143,7 @@ impl Pins {
     /// Drops all pins of a closed session.
     pub(crate) fn closed(&mut self, session: SessionId) {
         for ino in self.sessions.remove(&session).into_iter().flat_map(HashMap::into_keys) {
-            self.forget_keeper(session, ino);
+            self.forget_pinner(session, ino);
         }
     }
 }
@@ -210,6 +210,6 @@ mod tests {
         pins.closed(ONE);
         assert_eq!(pins.fence(FILE), [TWO]);
         pins.closed(TWO);
-        assert!(pins.sessions.is_empty() && pins.keepers.is_empty());
+        assert!(pins.sessions.is_empty() && pins.pinners.is_empty());
     }
 }

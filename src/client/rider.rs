@@ -1,9 +1,9 @@
 //! Lets a program's change travel in a request that another task is about to send.
 //!
 //! A rename waits for its file's commit, and a clone waits for the deferred operations. Instead of
-//! waiting for that reply and then sending a request of its own, the call leaves a [`Follower`] for
+//! waiting for that reply and then sending a request of its own, the call leaves a [`Rider`] for
 //! the sending task, which appends it to a [chain](crate::wire::metadata::Request::Chain). If the
-//! follower is dropped or not tried, the call sends its change as usual.
+//! rider is dropped or not tried, the call sends its change as usual.
 
 use tokio::sync::oneshot;
 
@@ -14,7 +14,7 @@ use crate::wire::mutations::{Op, Reply};
 pub(crate) type Replies = Vec<Result<Reply, Errno>>;
 
 #[derive(Debug)]
-pub(crate) struct Follower {
+pub(crate) struct Rider {
     pub(crate) ops: Vec<Op>,
     /// The kernel request that gets the receipts.
     pub(crate) request: Option<u64>,
@@ -24,13 +24,16 @@ pub(crate) struct Follower {
     replies: oneshot::Sender<Replies>,
 }
 
-/// The calling side of a [`Follower`].
-pub(crate) struct Following(oneshot::Receiver<Replies>);
+/// The calling side of a [`Rider`].
+pub(crate) struct PendingReplies(oneshot::Receiver<Replies>);
 
-impl Follower {
-    pub(crate) fn new(ops: Vec<Op>, session: SessionId, losses: u64) -> (Self, Following) {
+impl Rider {
+    pub(crate) fn new(ops: Vec<Op>, session: SessionId, losses: u64) -> (Self, PendingReplies) {
         let (replies, receiver) = oneshot::channel();
-        (Self { ops, request: requests::current(), session, losses, replies }, Following(receiver))
+        (
+            Self { ops, request: requests::current(), session, losses, replies },
+            PendingReplies(receiver),
+        )
     }
 
     /// Returns true if the change may still be sent in this session. After a loss it may not,
@@ -47,8 +50,8 @@ impl Follower {
     }
 }
 
-impl Following {
-    /// Waits until the follower is answered or dropped. Returns `None` if nothing was tried.
+impl PendingReplies {
+    /// Waits until the rider is answered or dropped. Returns `None` if nothing was tried.
     pub(crate) async fn replies(self) -> Option<Replies> {
         self.0.await.ok().filter(|replies| replies.first() != Some(&Err(Errno::NotTried)))
     }

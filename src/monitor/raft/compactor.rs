@@ -24,11 +24,11 @@ const KEEP_BYTES: u64 = 64 << 20;
 /// entries after the snapshot. The limit stops a receiver that keeps failing (on a full disk, for
 /// example) from filling the other members' disks.
 const KEEP_BYTES_FOR_TRANSFER: u64 = 1 << 30;
-/// How often the keeper checks the log.
+/// How often the compactor checks the log.
 const TICK: Duration = Duration::from_secs(1);
 
 /// The background task that persists the state and purges the log.
-pub(super) struct Keeper {
+pub(super) struct Compactor {
     raft: Core,
     log: Arc<Log>,
     persisted: watch::Receiver<Option<LogId>>,
@@ -41,7 +41,7 @@ pub(super) struct Keeper {
     ticks: u32,
 }
 
-impl Keeper {
+impl Compactor {
     /// Never purges entries beyond `persisted`, and keeps more of the log during a state transfer.
     pub(super) fn new(raft: &Raft, persisted: watch::Receiver<Option<LogId>>) -> Self {
         Self {
