@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::core::contact::Lease;
+use super::core::contact::GrantTerm;
 use super::core::extent_map::FileMap;
 use super::core::failures::Failures;
 use super::core::grant::{Grant, Privileges};
@@ -131,21 +131,21 @@ impl File {
     }
 
     /// Answers from the state of a file whose grant this mount holds, or returns `None` if it does
-    /// not. The lease and the grant are checked together with the answer, after any wait.
+    /// not. The grant term and the grant are checked together with the answer, after any wait.
     pub(crate) async fn if_granted<T>(
         &self,
         session: &Session,
-        answer: impl Fn(&FileState, &Lease) -> T,
+        answer: impl Fn(&FileState, &GrantTerm) -> T,
     ) -> Option<T> {
         loop {
-            let look = |state: &FileState| session.lease().map(|lease| answer(state, &lease));
+            let look = |state: &FileState| session.grant_term().map(|term| answer(state, &term));
             let held = self.when(|state| {
                 state.grant.is_settled().then(|| state.grant.is_held().then(|| look(state)))
             });
             if let Some(answer) = held.await? {
                 return Some(answer);
             }
-            session.wait_for_lease().await;
+            session.wait_for_grant_term().await;
         }
     }
 
@@ -440,7 +440,7 @@ impl FileState {
 
     /// Returns the attributes under the grant, including local changes that the monitors have not
     /// seen.
-    pub(crate) fn overlay(&self, _: &Lease) -> Option<Attr> {
+    pub(crate) fn overlay(&self, _: &GrantTerm) -> Option<Attr> {
         let mut attr = self.base_as_set()?;
         attr.size = self.size();
         let dirty = self.buffer.weight().bytes;

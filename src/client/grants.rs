@@ -97,7 +97,7 @@ impl Grants {
         session: SessionId,
         file: &Arc<File>,
     ) -> Result<Use, Errno> {
-        self.session.wait_for_lease().await;
+        self.session.wait_for_grant_term().await;
         let next = file.when(|state| {
             if self.session.id() != session {
                 return Some(Next::SessionEnded);

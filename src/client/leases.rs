@@ -21,7 +21,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{Notify, watch};
 
-use super::core::contact::{Lease, SharedTerm};
+use super::core::contact::{GrantTerm, SharedTerm};
 use super::core::metadata_cache::{ChangeEffects, FillToken, Invalidation, MetadataCache};
 use super::core::unanswered::{Subject, Unanswered};
 use super::mutex::{Mutex, rank};
@@ -163,7 +163,7 @@ impl Leases {
 
     /// Returns the root volume's space usage as of the last renewal, unless this mount has changed
     /// it.
-    pub(crate) fn space(&self, _: &Lease) -> Option<Space> {
+    pub(crate) fn space(&self, _: &GrantTerm) -> Option<Space> {
         *self.space.lock()
     }
 

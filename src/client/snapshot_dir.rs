@@ -55,7 +55,8 @@ enum Node {
 
 tables!(Past: Ino => (Node, Attr));
 
-/// A guard that keeps a snapshot from being thinned out.
+/// A guard that keeps a snapshot from being thinned out. It is unrelated to the hold of a
+/// Kubernetes claim.
 #[derive(Debug)]
 pub struct SnapshotHold {
     _of: Arc<Shown>,

@@ -81,7 +81,7 @@ fn delete_batch(state: &Mutex<State>, shared: &Shared) -> Option<Duration> {
     // the orders may be cancelled meanwhile.
     shared.save_witness();
     batch.retain(|id| state.lock().queued.contains(id));
-    if shared.is_held() {
+    if shared.are_deletions_suspended() {
         // The orders may come from a state that the monitors have lost. Valid ones are sent again.
         state.lock().queued.clear();
         return None;

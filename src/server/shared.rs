@@ -73,7 +73,7 @@ impl Shared {
     }
 
     /// Returns true if deletions are suspended until an administrator allows them.
-    pub(super) fn is_held(&self) -> bool {
+    pub(super) fn are_deletions_suspended(&self) -> bool {
         self.standing.read().is_some_and(|standing| !standing.deletes)
     }
 

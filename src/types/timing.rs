@@ -23,7 +23,7 @@ pub(crate) const SHARED_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const KERNEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long after sending its last renewal a client may use its grants and locks.
-pub(crate) const LEASE: Duration = Duration::from_secs(12);
+pub(crate) const GRANT_TERM: Duration = Duration::from_secs(12);
 /// How long after its last renewal a session is evicted.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest that an unfinished attachment can postpone an eviction. Without a limit, a client
@@ -61,18 +61,18 @@ pub(crate) const DOWN_TIMEOUT: Duration = Duration::from_secs(15);
 const _: () = {
     // A member stops before the leader assumes that it has. The margin allows for clock drift.
     assert!(is_well_below(SHARED_TERM, SHARED_TIMEOUT));
-    assert!(is_well_below(LEASE, SESSION_TIMEOUT));
+    assert!(is_well_below(GRANT_TERM, SESSION_TIMEOUT));
     assert!(is_well_below(OLD_REPLIES_TRUSTED, REPLIES_KEPT));
     assert!(is_well_below(MONITORS_TIMEOUT, DOWN_TIMEOUT));
 
-    // The kernel caches under a shared lease, which ends before the session's lease.
+    // The kernel caches under a shared lease, which ends before the session's grant term.
     assert!(is_well_below(KERNEL_TIMEOUT, SHARED_TERM));
-    assert!(is_well_below(SHARED_TIMEOUT, LEASE));
+    assert!(is_well_below(SHARED_TIMEOUT, GRANT_TERM));
 
     // A healthy member loses nothing, even if a few of its messages are late.
     assert!(is_well_below(IDLE_RENEWAL_INTERVAL, SHARED_TERM));
     assert!(is_well_below(BUSY_RENEWAL_INTERVAL.saturating_mul(4), SHARED_TERM));
-    assert!(is_well_below(IDLE_RENEWAL_INTERVAL.saturating_mul(4), LEASE));
+    assert!(is_well_below(IDLE_RENEWAL_INTERVAL.saturating_mul(4), GRANT_TERM));
     assert!(is_well_below(HEARTBEAT_INTERVAL.saturating_mul(4), SUSPECT_TIMEOUT));
     assert!(is_well_below(KERNEL_TIMEOUT, RECALL_TIMEOUT));
     assert!(is_well_below(SESSION_TIMEOUT, TICKET_LIFE));

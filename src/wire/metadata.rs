@@ -496,7 +496,7 @@ pub struct SessionOpened {
     /// Addresses (`host:port`) of all monitors.
     pub monitors: Vec<String>,
     /// Milliseconds from the sending of a renewal until the client must stop using its grants and
-    /// locks.
+    /// locks. This is the grant term, and not the term of a shared lease.
     pub lease_ms: u64,
     /// The servers and volumes, for placing new data.
     pub placement: PlacementMap,

@@ -238,7 +238,7 @@ pub struct Create {
 }
 
 impl Create {
-    pub(crate) fn holds_directory(&self) -> bool {
+    pub(crate) fn wants_delegation(&self) -> bool {
         self.open && self.kind == FileKind::Directory
     }
 

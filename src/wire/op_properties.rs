@@ -26,7 +26,7 @@ impl Op {
             | Self::Steps(_)
             | Self::Redo(_)
             | Self::Hold { .. } => 3,
-            Self::Create(create) if create.holds_directory() => 3,
+            Self::Create(create) if create.wants_delegation() => 3,
             Self::Rename(Rename { mode: RenameMode::Whiteout(_), .. }) => WHITEOUT_LEVEL,
             Self::Cancel => CANCEL_LEVEL,
             Self::RedoAttrs(_) => REDO_ATTRS_LEVEL,

@@ -15,7 +15,7 @@ use crate::common::wait_for;
 
 tests![
     a_run_of_removals_and_renames_is_sent_in_batches,
-    the_directories_of_a_removed_tree_are_held_many_at_a_time,
+    the_directories_of_a_removed_tree_are_delegated_many_at_a_time,
     open_files_stay_readable_after_a_run_of_removals,
     a_mount_that_slept_removes_nothing_of_others: Waits,
     a_run_goes_on_while_leaders_die,
@@ -83,7 +83,7 @@ fn a_run_of_removals_and_renames_is_sent_in_batches() {
     cluster.assert_clean();
 }
 
-fn the_directories_of_a_removed_tree_are_held_many_at_a_time() {
+fn the_directories_of_a_removed_tree_are_delegated_many_at_a_time() {
     let (mut cluster, dirs) = (Cluster::new(3, 2, 1), 200);
     let make = format!("for d in $(seq -f t/%g {dirs}); do mkdir -p $d; touch $d/1 $d/2; done");
     shell(&cluster.mnt(), &format!("{make}; mkdir t/a t/b; touch t/a/1 t/b/1; ln t/a/1 link"));

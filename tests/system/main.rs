@@ -20,6 +20,7 @@ mod crashes;
 mod cut_off;
 mod damage;
 mod dead_disks;
+mod delegations;
 mod emptied;
 mod encryption;
 mod failing_reads;
@@ -30,7 +31,6 @@ mod grow;
 mod gui;
 mod handover;
 mod health;
-mod held;
 mod history_model;
 mod identity;
 mod interrupts;
@@ -94,7 +94,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("rebuild", rebuild::TESTS),
     ("seeded", seeded::TESTS),
     ("leases", leases::TESTS),
-    ("held", held::TESTS),
+    ("delegations", delegations::TESTS),
     ("history_model", history_model::TESTS),
     ("backups", backups::TESTS),
     ("recover", recover::TESTS),

@@ -23,20 +23,20 @@ use std::time::Duration;
 use crate::types::SessionId;
 use crate::types::timing::SHARED_TERM;
 
-/// Proof that the session's lease held a moment ago. Every function that answers under a grant
-/// takes one.
+/// Proof that the grant term, during which the session may use its grants and locks, was still
+/// running a moment ago. Every function that answers under a grant takes one.
 ///
 /// It is not `Send`, so a task that keeps it across an `await` does not compile.
-pub(crate) struct Lease(PhantomData<*const ()>);
+pub(crate) struct GrantTerm(PhantomData<*const ()>);
 
-/// Like [`Lease`], for the shorter term of the shared leases that cover the metadata cache.
+/// Like [`GrantTerm`], for the shorter term of the shared leases that cover the metadata cache.
 pub(crate) struct SharedTerm(PhantomData<*const ()>);
 
 /// The current session, and the progress of the reconnect if the previous one was lost.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Contact {
     session: SessionId,
-    lease_end: Duration,
+    grant_term_end: Duration,
     shared_term_end: Duration,
     /// When the latest renewal that got any reply was sent.
     last_answered: Duration,
@@ -60,10 +60,10 @@ enum Stage {
 }
 
 impl Contact {
-    /// The first session of a mount. It has no lease until it is [renewed](Self::renewed).
+    /// The first session of a mount. It has no grant term until it is [renewed](Self::renewed).
     pub(crate) fn new(session: SessionId) -> Self {
-        let (lease_end, shared_term_end, last_answered) = Default::default();
-        Self { session, lease_end, shared_term_end, last_answered, stage: Stage::Working }
+        let (grant_term_end, shared_term_end, last_answered) = Default::default();
+        Self { session, grant_term_end, shared_term_end, last_answered, stage: Stage::Working }
     }
 
     /// The session of an earlier process, which may have been reconnecting since `lost_at`.
@@ -80,8 +80,8 @@ impl Contact {
         self.session
     }
 
-    pub(crate) fn lease(&self, now: Duration) -> Option<Lease> {
-        (now < self.lease_end && !self.is_forgetting()).then_some(Lease(PhantomData))
+    pub(crate) fn grant_term(&self, now: Duration) -> Option<GrantTerm> {
+        (now < self.grant_term_end && !self.is_forgetting()).then_some(GrantTerm(PhantomData))
     }
 
     /// The time until which the metadata cache may be used.
@@ -119,11 +119,11 @@ impl Contact {
         }
     }
 
-    /// The monitors have granted a request to extend the lease of `session` that was sent at this
+    /// The monitors have granted a request to extend the terms of `session` that was sent at this
     /// time. A late answer for an earlier session is ignored.
-    pub(crate) fn renewed(&mut self, session: SessionId, sent: Duration, lease: Duration) {
+    pub(crate) fn renewed(&mut self, session: SessionId, sent: Duration, term: Duration) {
         if session == self.session {
-            self.lease_end = self.lease_end.max(sent + lease);
+            self.grant_term_end = self.grant_term_end.max(sent + term);
             self.shared_term_end = self.shared_term_end.max(sent + SHARED_TERM);
         }
     }
@@ -169,17 +169,17 @@ mod tests {
     }
 
     #[test]
-    fn no_lease_holds_until_the_old_session_is_forgotten() {
+    fn no_term_runs_until_the_old_session_is_forgotten() {
         let mut contact = Contact::new(FIRST);
         contact.renewed(FIRST, at(0), at(12));
         assert!(contact.shared_term(at(2)).is_some() && contact.shared_term(at(3)).is_none());
-        assert!(contact.lease(at(11)).is_some() && contact.lease(at(12)).is_none());
+        assert!(contact.grant_term(at(11)).is_some() && contact.grant_term(at(12)).is_none());
         contact.replaced(SECOND, at(20));
         contact.renewed(SECOND, at(20), at(12));
-        assert!(contact.lease(at(20)).is_none() && contact.shared_term(at(20)).is_none());
+        assert!(contact.grant_term(at(20)).is_none() && contact.shared_term(at(20)).is_none());
         contact.forgotten(FIRST);
         contact.renewed(FIRST, at(99), at(12));
-        assert!(contact.lease(at(31)).is_some() && contact.lease(at(32)).is_none());
+        assert!(contact.grant_term(at(31)).is_some() && contact.grant_term(at(32)).is_none());
     }
 
     #[test]

@@ -245,7 +245,7 @@ impl DeferredOps {
         }
         let shown_by = [op.ino(), dir, entry.parent];
         match &op {
-            DeferredOp::Make { create, .. } if create.holds_directory() => {
+            DeferredOp::Make { create, .. } if create.wants_delegation() => {
                 let is_under_quota = entry.is_under_quota;
                 let new = Delegation { is_under_quota, ..Delegation::made_in(dir, session, now) };
                 self.dirs.insert(create.ino, new);
@@ -284,7 +284,7 @@ impl DeferredOps {
         match op {
             Op::LeaseInodes | Op::LeaseStripes { .. } | Op::Hold { .. } => return 0,
             // Record the delegation now, because its recall may overtake the reply.
-            Op::Create(new) if new.holds_directory() => {
+            Op::Create(new) if new.wants_delegation() => {
                 self.dirs.insert(new.ino, Delegation::made_in(new.parent, session, now));
             }
             Op::Create(_)
@@ -606,7 +606,7 @@ mod tests {
     }
 
     /// `DIR` is delegated, and `FILE` was created in it.
-    fn holding() -> DeferredOps {
+    fn with_delegation() -> DeferredOps {
         let mut ops = DeferredOps::default();
         let mkdir = Op::Create(new(Ino::ROOT, DIR, FileKind::Directory));
         ops.begin(&mkdir, US, NOW);
@@ -621,7 +621,7 @@ mod tests {
 
     #[test]
     fn no_deferred_op_follows_a_pause_a_recall_or_the_end_of_the_session() {
-        let mut ops = holding();
+        let mut ops = with_delegation();
         assert_eq!(allowed(&ops), [true, true]);
         assert!(!ops.may_change(Ino::ROOT, US, NOW));
         assert!(!ops.may_change(DIR, US, NOW + PAUSE));
@@ -643,7 +643,7 @@ mod tests {
 
     #[test]
     fn no_deferred_op_meets_a_change_that_is_on_its_way() {
-        let mut ops = holding();
+        let mut ops = with_delegation();
         let (name, new_name) = (b"x".to_vec(), b"y".to_vec());
         let rmdir = Op::Rmdir { parent: Ino::ROOT, name: name.clone() };
         assert_eq!(ops.begin(&rmdir, US, NOW), 1);
@@ -661,7 +661,7 @@ mod tests {
 
     #[test]
     fn a_question_waits_for_the_deferred_ops_that_it_is_about() {
-        let mut ops = holding();
+        let mut ops = with_delegation();
         make(&mut ops, Ino(12), NOW);
         let asked = [FILE, DIR, Ino::ROOT, Ino(99)];
         assert_eq!(asked.map(|ino| ops.last_of(ino)), [1, 2, 2, 0]);
@@ -682,8 +682,8 @@ mod tests {
         ops.asks_for(&Attr { size, ..attr(DIR, 1) }, US, NOW)
     }
 
-    const HOLD: Op = Op::Hold { dir: DIR };
-    const HELD: Result<Reply, Errno> = Ok(Reply::Held { parent: Ino::ROOT });
+    const DELEGATE: Op = Op::Hold { dir: DIR };
+    const DELEGATED: Result<Reply, Errno> = Ok(Reply::Held { parent: Ino::ROOT });
 
     #[test]
     fn an_old_directory_is_delegated_after_a_run_of_removals_and_for_those_only() {
@@ -694,7 +694,7 @@ mod tests {
         remove(&mut ops, 1);
         assert!(!asks(&mut ops, ENTRIES_PER_REMOVAL) && asks(&mut ops, 9));
         assert!(!asks(&mut ops, 9) && !ops.may_unname(DIR, &file, US, NOW));
-        ops.end(&HOLD, &HELD, NOW);
+        ops.end(&DELEGATE, &DELEGATED, NOW);
         assert!(ops.may_unname(DIR, &file, US, NOW));
         assert!(!ops.may_unname(DIR, &Attr { kind: FileKind::Directory, ..file }, US, NOW));
         assert_eq!(allowed(&ops), [false, false]);
@@ -713,7 +713,7 @@ mod tests {
         let (mut ops, empty, busy) = (DeferredOps::default(), attr(Ino(20), 1), attr(Ino(21), 1));
         remove(&mut ops, RUN_MIN);
         assert!(asks(&mut ops, 9));
-        ops.end(&HOLD, &HELD, NOW);
+        ops.end(&DELEGATE, &DELEGATED, NOW);
         assert!(!ops.is_in_removed_tree(DIR), "only files were removed");
         assert!(!ops.asks_ahead(&Attr { size: ENTRIES_PER_REMOVAL, ..empty.clone() }, US, NOW));
         assert!(ops.asks_ahead(&empty, US, NOW) && ops.asks_ahead(&busy, US, NOW));
@@ -736,12 +736,12 @@ mod tests {
         remove(&mut ops, RUN_MIN);
         assert!(asks(&mut ops, 9));
         assert!(!ops.recall(DIR) && ops.take_idle(NOW + IDLE).is_empty());
-        ops.end(&HOLD, &HELD, NOW);
+        ops.end(&DELEGATE, &DELEGATED, NOW);
         assert!(!ops.is_delegated(DIR, US) && ops.recall(DIR) && !asks(&mut ops, 9));
         ops.end(&Op::Release { ino: DIR }, &Ok(Reply::Done), NOW);
         assert!(asks(&mut ops, 9));
 
-        ops.end(&HOLD, &Err(Errno::Busy), NOW);
+        ops.end(&DELEGATE, &Err(Errno::Busy), NOW);
         assert!(!ops.is_delegated(DIR, US) && ops.recall(DIR));
         ops.end(&Op::Release { ino: DIR }, &Ok(Reply::Done), NOW);
         remove(&mut ops, RUN_MIN);
@@ -750,10 +750,10 @@ mod tests {
 
     #[test]
     fn little_stays_unsaved_and_not_for_long() {
-        let mut ops = holding();
+        let mut ops = with_delegation();
         make(&mut ops, Ino(12), NOW + AGE_MAX);
         assert!(!ops.may_change(DIR, US, NOW + AGE_MAX));
-        let mut ops = holding();
+        let mut ops = with_delegation();
         (1..UNSAVED_MAX as u64).for_each(|number| make(&mut ops, Ino(100 + number), NOW));
         assert_eq!(allowed(&ops), [false, false]);
         ops.settle(ops.batch().len());

@@ -156,8 +156,8 @@ impl Fs {
         let (attr, dir) = (fit()?, self.session.cached_attr(parent)?);
         if queue.lock().is_for_attrs(parent) {
             // Changes of names must qualify for a delegation of their own.
-            let is_held = queue.lock().recall(parent);
-            sender::release(&self.session, Vec::from_iter(is_held.then_some(parent)));
+            let is_delegated = queue.lock().recall(parent);
+            sender::release(&self.session, Vec::from_iter(is_delegated.then_some(parent)));
             return None;
         }
         // On a restricted client, programs may rely on synchronous renames to claim jobs.

@@ -154,7 +154,7 @@ impl Fs {
     async fn space_now(&self, ino: Ino) -> Result<Space, Errno> {
         if self.session.cached_attr(ino).is_some_and(|attr| attr.volume == VolumeId::ROOT)
             && let Some(space) =
-                self.session.lease().and_then(|lease| self.session.leases.space(&lease))
+                self.session.grant_term().and_then(|term| self.session.leases.space(&term))
         {
             return Ok(space);
         }

@@ -75,7 +75,7 @@ impl Fs {
         let is_exact = changes.uid.or(changes.gid).is_none()
             || self.session.id_map().policy().id_map.is_empty();
         let mut state = file.state.lock();
-        let lease = self.session.lease()?;
+        let term = self.session.grant_term()?;
         let base = &state.base_as_set()?;
         let mut after = base.clone();
         changes.apply_to(&mut after);
@@ -100,7 +100,7 @@ impl Fs {
         }
         state.last_write = self.session.monotonic();
         self.session.journal.set_attrs(file.ino, &state);
-        state.overlay(&lease)
+        state.overlay(&term)
     }
 
     /// Waits until the monitors have the attributes that were [set locally](Self::set_locally), and
@@ -110,7 +110,7 @@ impl Fs {
             return Ok(());
         }
         loop {
-            self.session.wait_for_lease().await;
+            self.session.wait_for_grant_term().await;
             let next = file.when(|state| {
                 let is_ready = state.grant.is_settled() && is_quiet(state);
                 is_ready.then(|| (state.session, state.dirty_attrs()))

@@ -111,7 +111,7 @@ struct Started {
     snapdir: String,
     view: View,
     /// Keeps the snapshot that is mounted, if one is.
-    _hold: Option<SnapshotHold>,
+    _snapshot: Option<SnapshotHold>,
     run_lock: Mutex<RunLock>,
 }
 
@@ -193,12 +193,12 @@ impl Fs {
             Snapdir::Named(name) => name.clone(),
             Snapdir::Off => self.reserved_snapdir(),
         };
-        let _hold = self.hold_snapshot(root);
+        let _snapshot = self.hold_snapshot(root);
         self.started.get_or_init(|| Started {
             root,
             snapdir,
             view: view.clone(),
-            _hold,
+            _snapshot,
             run_lock: Mutex::new(run_lock),
         });
     }

@@ -42,7 +42,7 @@ impl Locks {
     }
 
     /// Sends a lock request, and asks for the delegation if it succeeds. Returns the lock's reply.
-    pub(super) async fn lock_and_hold(
+    pub(super) async fn lock_with_delegation(
         self: &Arc<Self>,
         (ino, file): (Ino, &Arc<FileLocks>),
         session: SessionId,
@@ -78,21 +78,21 @@ impl Locks {
             return Some(Err(errno));
         }
         let (ino, mut delegation) = (steps[0].ino, file.delegation.lock().await);
-        let held = delegation.as_mut()?;
+        let delegated = delegation.as_mut()?;
         let waits =
-            may_wait && steps.iter().any(|it| held.table.first_against(session, it).is_some());
+            may_wait && steps.iter().any(|it| delegated.table.first_against(session, it).is_some());
         // Each step can split one lock into three.
-        let fits = held.table.count() + 2 * steps.len() <= knob(DELEGATED_LOCKS_MAX, 4);
+        let fits = delegated.table.count() + 2 * steps.len() <= knob(DELEGATED_LOCKS_MAX, 4);
         {
             let mut own = file.own.lock();
-            if fits && !waits && self.may_answer(held, session) {
+            if fits && !waits && self.may_answer(delegated, session) {
                 sometimes!("a lock is decided locally");
                 let outcome = steps.iter().try_for_each(|step| {
-                    held.table.set(session, step).map(|()| own.done(step, handle, session))
+                    delegated.table.set(session, step).map(|()| own.done(step, handle, session))
                 });
                 self.session.journal.update(|rows| {
                     rows.put(ino, &LockRow(own.clone(), handle));
-                    rows.put(ino, &*held);
+                    rows.put(ino, &*delegated);
                 });
                 return Some(outcome);
             }
@@ -109,9 +109,9 @@ impl Locks {
     ) -> Option<Option<Conflict>> {
         let file = self.find(request.ino)?;
         let delegation = file.delegation.lock().await;
-        let held = delegation.as_ref()?;
-        if self.may_answer(held, session) {
-            return Some(held.table.first_against(session, request));
+        let delegated = delegation.as_ref()?;
+        if self.may_answer(delegated, session) {
+            return Some(delegated.table.first_against(session, request));
         }
         drop(delegation);
         self.recall(request.ino).await;
@@ -119,9 +119,9 @@ impl Locks {
     }
 
     /// A disconnected mount stops granting locks when its shared leases lapse.
-    fn may_answer(&self, held: &DelegatedLocks, session: SessionId) -> bool {
+    fn may_answer(&self, delegated: &DelegatedLocks, session: SessionId) -> bool {
         self.session.shared_term().is_some()
-            && [held.session, self.session.id()] == [session; 2]
+            && [delegated.session, self.session.id()] == [session; 2]
             && !self.session.read_only()
     }
 
@@ -131,8 +131,8 @@ impl Locks {
         let returning = task::spawn(async move {
             let Some(file) = locks.find(ino) else { return };
             let mut delegation = file.delegation.lock().await;
-            if let Some(held) = delegation.take() {
-                locks.send_return(ino, held).await;
+            if let Some(delegated) = delegation.take() {
+                locks.send_return(ino, delegated).await;
             }
             drop(delegation);
             drop(file);
@@ -150,12 +150,12 @@ impl Locks {
     /// Begins to return the delegations of a dead process. Only lock calls on their files wait for
     /// that. The monitors ignore one that the process had returned already.
     pub(super) async fn return_inherited(self: &Arc<Self>) {
-        for (ino, held) in self.session.journal.all::<DelegatedLocks>() {
+        for (ino, delegated) in self.session.journal.all::<DelegatedLocks>() {
             let file = Arc::clone(self.table.lock().entry(ino).or_default());
             let in_flight = Arc::clone(&file.delegation).lock_owned().await;
             let locks = Arc::clone(self);
             task::spawn(async move {
-                locks.send_return(ino, held).await;
+                locks.send_return(ino, delegated).await;
                 drop((in_flight, file));
                 locks.tidy(ino);
             });

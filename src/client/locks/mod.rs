@@ -310,7 +310,7 @@ impl Locks {
         let turn = Arc::clone(&file.order).lock_owned().await;
         if file.own.lock().is_met(&request) {
             // This answer comes from memory, so the lock must still be ours.
-            self.session.wait_for_lease().await;
+            self.session.wait_for_grant_term().await;
         }
         self.files.handle(handle)?;
         if self.wal.builds_on_lost_lock(&request) {
@@ -406,7 +406,7 @@ impl Locks {
         self.record(file, ino, handle);
         let ops = steps.iter().map(set).collect();
         let replies = match wants_delegation {
-            true => self.lock_and_hold((ino, file), session, ops).await,
+            true => self.lock_with_delegation((ino, file), session, ops).await,
             false => self.session.mutate_all(session, ops).await,
         };
         let mut own = file.own.lock();

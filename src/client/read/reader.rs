@@ -25,7 +25,7 @@ use super::blocks::{Blocks, Unit};
 use super::core::runs;
 use super::fetcher::Unreadable;
 use super::streams::{Stream, Streams};
-use crate::client::core::contact::Lease;
+use crate::client::core::contact::GrantTerm;
 use crate::client::core::layers::{Segment, Source};
 use crate::client::file::{File, FileState};
 use crate::client::files::Files;
@@ -188,13 +188,13 @@ impl Reader {
         range: &Range<u64>,
         stream: &Arc<Stream>,
     ) -> Option<Vec<Bytes>> {
-        let lease = self.session.lease()?;
+        let term = self.session.grant_term()?;
         let held = {
             let state = file.state.lock();
             if state.lease.recall().is_some() || !state.grant.is_settled() {
                 return None;
             }
-            state.grant.is_held().then(|| granted_view(&state, range, &lease))
+            state.grant.is_held().then(|| granted_view(&state, range, &term))
         };
         let view = match held {
             Some(view) => view.ok()?,
@@ -243,7 +243,7 @@ impl Reader {
                 range.end = unknown.filter(|at| *at > range.start).unwrap_or(range.end);
             }
             match file
-                .if_granted(&self.session, |state, lease| granted_view(state, &range, lease))
+                .if_granted(&self.session, |state, term| granted_view(state, &range, term))
                 .await
             {
                 Some(Ok(view)) => return Ok(view),
@@ -415,7 +415,7 @@ fn stripes_of(segments: &[Segment]) -> Vec<StripeId> {
 }
 
 /// Returns a view of a range of a held file, or the first offset that its map does not cover.
-fn granted_view(state: &FileState, range: &Range<u64>, _: &Lease) -> Result<View, u64> {
+fn granted_view(state: &FileState, range: &Range<u64>, _: &GrantTerm) -> Result<View, u64> {
     compose(state, range, state.size())
 }
 

@@ -95,7 +95,7 @@ impl Session {
 
     /// Waits for the end of a reconnect, if the mount needs one, and returns the current session.
     pub(crate) async fn when_reconnected(&self) -> SessionId {
-        if self.lease().is_none() && !self.is_revoked() {
+        if self.grant_term().is_none() && !self.is_revoked() {
             // A change that was sent in a session which ended long ago would have an unknown
             // outcome.
             self.renew().await;

@@ -1,7 +1,7 @@
 //! The session, which identifies a client to the monitors across broken connections.
 //!
-//! The client renews it regularly. Each reply extends the lease, counted from the moment when the
-//! renewal was sent, unless the client has kept other clients waiting for too long. Calls wait
+//! The client renews it regularly. Each reply extends the grant term, counted from the moment when
+//! the renewal was sent, unless the client has kept other clients waiting for too long. Calls wait
 //! while the monitors are unreachable. If the monitors have ended the session meanwhile, the client
 //! opens a new one; [`contact`](super::core::contact) has a diagram of the states involved.
 //!
@@ -29,7 +29,7 @@ use tokio::sync::{Notify, mpsc, watch};
 pub(crate) use self::changes::{Coupling, refused_after_loss};
 pub(crate) use self::handover::{Frozen, SessionRow};
 use self::ids::Ids;
-use super::core::contact::{Contact, Lease};
+use super::core::contact::{Contact, GrantTerm};
 use super::core::credits::{Credits, Spent};
 use super::core::id_map::IdMap;
 use super::core::losses::LossTracker;
@@ -84,7 +84,7 @@ pub(crate) struct Session {
     losses: Mutex<LossTracker>,
 
     // State that is exchanged when the session is opened or renewed.
-    lease_length: Mutex<Duration>,
+    grant_term_length: Mutex<Duration>,
     placement: watch::Sender<Arc<PlacementMap>>,
     stalled: Mutex<Vec<ServerId>>,
     pub(crate) tickets: Arc<Tickets>,
@@ -138,7 +138,7 @@ impl Session {
             leases: Arc::default(),
             slots: Mutex::new(Slots::new(opened.session)),
             ids: Ids::new(opened.session),
-            lease_length: Mutex::new(Duration::from_millis(opened.lease_ms)),
+            grant_term_length: Mutex::new(Duration::from_millis(opened.lease_ms)),
             slots_freed: Notify::new(),
             cache_used: Notify::new(),
             contact: watch::Sender::new(Contact::new(opened.session)),
@@ -193,15 +193,15 @@ impl Session {
         }
     }
 
-    /// Returns a token that permits answering under a grant, if the lease is valid right now.
-    pub(crate) fn lease(&self) -> Option<Lease> {
-        self.contact.borrow().lease(self.clock.monotonic())
+    /// Returns a token that permits answering under a grant, if the grant term is running.
+    pub(crate) fn grant_term(&self) -> Option<GrantTerm> {
+        self.contact.borrow().grant_term(self.clock.monotonic())
     }
 
     /// Whether the mount may accept a change right now without asking the monitors.
     pub(crate) fn is_working(&self) -> bool {
         let contact = self.contact.borrow();
-        !contact.is_reconnecting() && contact.lease(self.clock.monotonic()).is_some()
+        !contact.is_reconnecting() && contact.grant_term(self.clock.monotonic()).is_some()
     }
 
     fn is_reconnecting(&self) -> bool {
@@ -218,10 +218,10 @@ impl Session {
         *self.contact.subscribe().wait_for(condition).await.expect("the sender is in `self`")
     }
 
-    /// Waits for a valid lease, or until a revoked mount has dropped all its grants.
-    pub(crate) async fn wait_for_lease(&self) {
+    /// Waits for a running grant term, or until a revoked mount has dropped all its grants.
+    pub(crate) async fn wait_for_grant_term(&self) {
         let is_hopeless = |contact: &Contact| contact.is_revoked() && !contact.is_forgetting();
-        self.when(|contact| contact.lease(self.monotonic()).is_some() || is_hopeless(contact))
+        self.when(|contact| contact.grant_term(self.monotonic()).is_some() || is_hopeless(contact))
             .await;
     }
 
@@ -332,23 +332,23 @@ impl Session {
         self.credits.lock().told(&renewed.credits, spent);
         *self.renewed_at.lock() = sent;
         if renewed.prolonged {
-            self.extend_lease(session, sent);
+            self.extend_terms(session, sent);
         }
     }
 
-    fn extend_lease(&self, session: SessionId, sent: Duration) {
+    fn extend_terms(&self, session: SessionId, sent: Duration) {
         self.journal.set_level(self.monitors.level());
-        let lease = *self.lease_length.lock();
-        self.contact.send_modify(|contact| contact.renewed(session, sent, lease));
+        let term = *self.grant_term_length.lock();
+        self.contact.send_modify(|contact| contact.renewed(session, sent, term));
     }
 
     fn begin(&self, opened: &SessionOpened, sent: Duration) {
-        *self.lease_length.lock() = Duration::from_millis(opened.lease_ms);
+        *self.grant_term_length.lock() = Duration::from_millis(opened.lease_ms);
         let spent = self.credits.lock().spent();
         self.credits.lock().told(&opened.credits, &spent);
         self.tickets.received(opened.tickets.clone(), sent);
         self.placement.send_replace(Arc::new(opened.placement.clone()));
-        self.extend_lease(opened.session, sent);
+        self.extend_terms(opened.session, sent);
         self.check_invariants();
     }
 

@@ -71,7 +71,7 @@ pub(super) fn apply(
                 file_quota::use_reserved(txn, at, session, parent.volume)?;
                 sessions::use_inode_number(txn, at, session, create.ino)?;
                 tree::make(txn, at, &parent, create, *time)?;
-                tree::hold(txn, at, session, create);
+                tree::grant_to_creator(txn, at, session, create);
             }
             DeferredOp::Set(set) => {
                 let inode = live(txn, set.ino)?;
@@ -208,8 +208,8 @@ fn remake(
     tree::make(txn, at, &parent, create, time)?;
     // Writing continues under the file's grant. If the grant was lost, the client requests it
     // again.
-    if lessee == session && !create.holds_directory() {
-        tree::hold(txn, at, session, create);
+    if lessee == session && !create.wants_delegation() {
+        tree::grant_to_creator(txn, at, session, create);
     }
     Ok(())
 }

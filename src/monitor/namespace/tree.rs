@@ -35,8 +35,8 @@ pub(super) fn create(
     file_quota::check(txn, parent.volume)?;
     sessions::use_inode_number(txn, at, session, create.ino)?;
     let attr = make(txn, at, &parent, create, at.time)?;
-    if !create.holds_directory() {
-        hold(txn, at, session, create);
+    if !create.wants_delegation() {
+        grant_to_creator(txn, at, session, create);
         return Ok(Reply::Inode(attr));
     }
     let has_quota = file_quota::limit(txn, attr.volume)?.is_some();
@@ -44,7 +44,7 @@ pub(super) fn create(
     if (attr.xattrs > 0 || has_quota) && level(txn)? < ALL_DEFER_LEVEL {
         return Ok(Reply::Inode(attr));
     }
-    hold(txn, at, session, create);
+    grant_to_creator(txn, at, session, create);
     Ok(if has_quota { Reply::HeldUnderQuota(attr) } else { Reply::HeldDirectory(attr) })
 }
 
@@ -78,7 +78,7 @@ pub(super) fn make(
 }
 
 /// Gives the creator of an inode its grant, if it asked for one.
-pub(super) fn hold(txn: &mut Txn<'_>, at: At, session: SessionId, create: &Create) {
+pub(super) fn grant_to_creator(txn: &mut Txn<'_>, at: At, session: SessionId, create: &Create) {
     if create.open {
         txn.put(&keys::grant(create.ino), &Grant { session, birth: at.op });
     }

@@ -42,8 +42,8 @@ const FORMAT: u32 = 2;
 const REST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the first pause waits for running calls. Each further pause waits a little longer.
 const CALLS_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long programs wait for the final save, and then for the successor. The session's lease must
-/// outlast the second wait.
+/// How long programs wait for the final save, and then for the successor. The session's grant term
+/// must outlast the second wait.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 
 type Offer = Option<((String, Ino), Terms)>;

@@ -128,7 +128,7 @@ pub(crate) struct Membership {
     /// The latest metadata state that the monitors have reported.
     seen: OpSeq,
     /// True if deletions are suspended until an administrator allows them.
-    is_held: bool,
+    is_suspended: bool,
     /// The incarnation of the recovery that this server follows.
     followed: Option<Incarnation>,
     /// Shards with lower stripe IDs are kept until an administrator allows deleting them.
@@ -174,22 +174,22 @@ impl Standing {
 
 impl Membership {
     /// Creates the membership at start-up. `seen` is the latest metadata state that the server has
-    /// ever seen, and `is_held` is true if its deletions were suspended.
-    pub(crate) fn new(seen: OpSeq, is_held: bool) -> Self {
-        Self { seen, is_held, ..Self::default() }
+    /// ever seen, and `is_suspended` is true if its deletions were suspended.
+    pub(crate) fn new(seen: OpSeq, is_suspended: bool) -> Self {
+        Self { seen, is_suspended, ..Self::default() }
     }
 
     /// Switches from the present monitors to the recovered group.
     pub(crate) fn follow(&mut self, notice: &RecoveryNotice, spares: bool) {
-        // A hold from before the recovery can end, because sparing protects the same shards.
-        let is_held = self.is_held && self.seen >= notice.first_state();
+        // A suspension from before the recovery can end, because sparing protects the same shards.
+        let is_suspended = self.is_suspended && self.seen >= notice.first_state();
         *self = Self {
             followed: Some(notice.incarnation),
             scan_advanced_at: self.scan_advanced_at,
             is_disk_dead: self.is_disk_dead,
             spared: spares.then(|| notice.first_stripe()),
             lost: Reports { sent: 0, ..std::mem::take(&mut self.lost) },
-            ..Self::new(self.seen, is_held)
+            ..Self::new(self.seen, is_suspended)
         };
     }
 
@@ -237,7 +237,7 @@ impl Membership {
                 lost: self.lost.send(),
                 restored: self.restored.send(),
                 unrestored: self.unrestored.send(),
-                deletes: !self.is_held && !self.spares(),
+                deletes: !self.is_suspended && !self.spares(),
             };
         }
         // A leader that is too busy to compare an inventory must still receive heartbeats.
@@ -297,7 +297,7 @@ impl Membership {
     ) -> Vec<ShardId> {
         let is_past = answer.state < self.seen;
         if answer.register || is_past {
-            self.is_held |= is_past;
+            self.is_suspended |= is_past;
             // The monitors have ignored or forgotten this heartbeat's reports, so send them again.
             self.failed(now);
             self.member = None;
@@ -311,7 +311,7 @@ impl Membership {
         self.is_unheard = false;
         self.next_call = sent + HEARTBEAT_INTERVAL;
         if answer.allow_deleting {
-            (self.is_held, self.spared, self.is_garbage_allowed) = (false, None, true);
+            (self.is_suspended, self.spared, self.is_garbage_allowed) = (false, None, true);
             self.listing = Some((Listing::ALL.first(), Listing::ALL.end()));
         }
         self.hear(sent, answer.state);
@@ -337,7 +337,7 @@ impl Membership {
         }
         if !self.is_garbage_allowed {
             self.garbage.1 += garbage.len();
-            self.is_held |= self.garbage.1 > GARBAGE_MIN.max(count / GARBAGE_PART);
+            self.is_suspended |= self.garbage.1 > GARBAGE_MIN.max(count / GARBAGE_PART);
         } else if to >= Listing::ALL.end() {
             (self.garbage.1, self.is_garbage_allowed) = (0, false);
         }
@@ -358,7 +358,7 @@ impl Membership {
 
     /// Returns true if the server obeys the monitors' deletion orders.
     pub(crate) fn deletes(&self) -> bool {
-        !self.is_held
+        !self.is_suspended
     }
 
     /// Returns the latest metadata state that the monitors have reported.
@@ -377,7 +377,7 @@ impl Membership {
         self.heard = sent;
         let is_other = state.incarnation() != self.seen.incarnation()
             && Some(state.incarnation()) != self.followed;
-        self.is_held |= state < self.seen || (is_other && self.seen != OpSeq(0));
+        self.is_suspended |= state < self.seen || (is_other && self.seen != OpSeq(0));
         self.seen = self.seen.max(state);
     }
 
@@ -385,7 +385,7 @@ impl Membership {
     /// not yet acknowledged: after acknowledging it, the monitors may place the same shard here
     /// again, and a late second deletion would remove the new copy.
     fn if_allowed(&self, mut shards: Vec<ShardId>) -> Vec<ShardId> {
-        if self.is_held || self.is_scanning() {
+        if self.is_suspended || self.is_scanning() {
             return Vec::new();
         }
         let gone: HashSet<&ShardId> = self.reaped.waiting.iter().collect();

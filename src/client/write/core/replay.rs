@@ -1,7 +1,7 @@
 //! A file's uncommitted data, set aside for replay after the session is lost.
 //!
 //! The monitors end a session if its machine is cut off, or its mount is stopped, for longer than
-//! the lease, and another client needs something that it holds. When the mount returns, its
+//! the grant term, and another client needs something that it holds. When the mount returns, its
 //! uncommitted data must not overwrite data that other clients have written since, and must not be
 //! lost if they have written none. The data is therefore set aside together with the content
 //! version that it was written over. The next session takes the file's exclusive grant, and the

@@ -12,12 +12,14 @@ impl World {
     }
 }
 
-/// Returns a world with two clients, the first of which holds the directory `d`.
-fn holding() -> (World, Ino) {
+/// Returns a world with two clients, the first of which has the delegation of the directory `d`.
+fn with_delegation() -> (World, Ino) {
     let mut world = World::new(2);
     world.act(Action::RaiseFeatureLevel(3));
     let mkdir = world.new_inode(Ino::ROOT, "d", FileKind::Directory);
-    let Ok(Reply::HeldDirectory(dir)) = world.op(0, Op::Create(mkdir)) else { panic!("not held") };
+    let Ok(Reply::HeldDirectory(dir)) = world.op(0, Op::Create(mkdir)) else {
+        panic!("not delegated")
+    };
     (world, dir.ino)
 }
 
@@ -28,8 +30,8 @@ fn making(all: &[&Create]) -> Op {
 }
 
 #[test]
-fn only_the_holder_changes_a_held_directory() {
-    let (mut world, dir) = holding();
+fn only_the_holder_changes_a_delegated_directory() {
+    let (mut world, dir) = with_delegation();
     let sub = world.new_inode(dir, "sub", FileKind::Directory);
     let file = world.new_inode(sub.ino, "f", FileKind::Regular);
     let outside = world.new_inode(Ino::ROOT, "f", FileKind::Regular);
@@ -52,8 +54,8 @@ fn only_the_holder_changes_a_held_directory() {
 }
 
 #[test]
-fn nothing_is_held_where_files_are_counted() {
-    let (mut world, _) = holding();
+fn nothing_is_delegated_where_files_are_counted() {
+    let (mut world, _) = with_delegation();
     let changes = VolumeChanges { files_max: Some(Limit::AtMost(100)), ..VolumeChanges::default() };
     assert_eq!(world.act(Action::SetVolume { directory: Ino::ROOT, changes }), Outcome::Done);
     let mkdir = world.new_inode(Ino::ROOT, "e", FileKind::Directory);
@@ -64,7 +66,7 @@ fn nothing_is_held_where_files_are_counted() {
 
 #[test]
 fn numbers_of_an_evicted_session_stay_as_long_as_its_replies() {
-    let (mut world, dir) = holding();
+    let (mut world, dir) = with_delegation();
     let [early, late] = ["early", "late"].map(|name| {
         let create = world.new_inode(dir, name, FileKind::Regular);
         Op::Redo(DeferredOp::Make { create, time: TIME })
@@ -91,8 +93,9 @@ fn below_their_level_a_held_file_is_refused_for_a_directory_as_ever() {
     }
 }
 
-/// Returns a world in which the first client holds a directory that the second created and filled.
-fn holding_old(names: &[&str]) -> (World, Vec<Named>) {
+/// Returns a world in which the first client has the delegation of a directory that the second
+/// created and filled.
+fn with_old_directory(names: &[&str]) -> (World, Vec<Named>) {
     let mut world = World::new(2);
     world.act(Action::RaiseFeatureLevel(3));
     let parent = world.create(1, Ino::ROOT, "d", FileKind::Directory);
@@ -115,8 +118,8 @@ fn renaming(entry: &Named, new_name: &str) -> DeferredOp {
 }
 
 #[test]
-fn a_held_directory_guards_files_whose_only_name_is_in_it() {
-    let (mut world, files) = holding_old(&["a", "b"]);
+fn a_delegated_directory_guards_files_whose_only_name_is_in_it() {
+    let (mut world, files) = with_old_directory(&["a", "b"]);
     let (dir, only, linked) = (files[0].parent, files[0].ino, files[1].ino);
     world.op(0, Op::Link { ino: linked, parent: Ino::ROOT, name: b"b".to_vec() }).unwrap();
     assert_eq!(world.op(1, Op::Hold { dir }), Err(Errno::Busy));
@@ -132,7 +135,7 @@ fn a_held_directory_guards_files_whose_only_name_is_in_it() {
 
 #[test]
 fn a_deferred_removal_keeps_a_file_that_is_open() {
-    let (mut world, files) = holding_old(&["a", "b", "c", "d"]);
+    let (mut world, files) = with_old_directory(&["a", "b", "c", "d"]);
     let [a, b, c, d] = &files[..] else { panic!() };
     let theirs = Op::Steps(vec![removing(&world, a, None)]);
     assert_eq!(world.op(1, theirs.clone()), Err(Errno::Stale));
@@ -151,7 +154,7 @@ fn a_deferred_removal_keeps_a_file_that_is_open() {
 #[test]
 fn steps_that_free_much_leave_it_to_later_commands() {
     let names: Vec<String> = (0..DEFERRED_OPS_MAX).map(|number| number.to_string()).collect();
-    let (mut world, files) = holding_old(&Vec::from_iter(names.iter().map(String::as_str)));
+    let (mut world, files) = with_old_directory(&Vec::from_iter(names.iter().map(String::as_str)));
     for file in &files {
         world.op(0, Op::Acquire { ino: file.ino }).unwrap();
         (0..6).for_each(|block| drop(world.write(0, &[piece(file.ino, block * BLOCK, BLOCK, 0)])));
@@ -169,7 +172,7 @@ fn steps_that_free_much_leave_it_to_later_commands() {
 #[test]
 fn a_step_that_is_done_again_harms_nothing_of_others() {
     let (mut world, files) =
-        holding_old(&["written", "open", "replaced", "old", "blocked", "free"]);
+        with_old_directory(&["written", "open", "replaced", "old", "blocked", "free"]);
     let [written, open, replaced, old, blocked, free] = &files[..] else { panic!() };
     let removals =
         [written, open, replaced, old].map(|file| Op::Redo(removing(&world, file, None)));
@@ -202,7 +205,7 @@ fn a_step_that_is_done_again_harms_nothing_of_others() {
 
 #[test]
 fn a_replay_loses_if_another_session_has_made_the_same_change() {
-    let (mut world, files) = holding_old(&["claimed", "removed"]);
+    let (mut world, files) = with_old_directory(&["claimed", "removed"]);
     let [claimed, removed] = &files[..] else { panic!() };
     world.act(Action::RaiseFeatureLevel(4));
     let ops = [renaming(claimed, "claimed.taken"), removing(&world, removed, None)];
@@ -218,7 +221,7 @@ fn a_replay_loses_if_another_session_has_made_the_same_change() {
 
 #[test]
 fn reserved_inodes_count_against_the_file_quota_until_they_are_used_or_returned() {
-    let (mut world, dir) = holding();
+    let (mut world, dir) = with_delegation();
     world.act(Action::RaiseFeatureLevel(5));
     let changes = VolumeChanges { files_max: Some(Limit::AtMost(66)), ..VolumeChanges::default() };
     world.act(Action::SetVolume { directory: Ino::ROOT, changes });
@@ -242,7 +245,7 @@ fn reserved_inodes_count_against_the_file_quota_until_they_are_used_or_returned(
 
 #[test]
 fn leaving_the_last_name_of_a_file_in_a_delegated_directory_recalls_it() {
-    let (mut world, dir) = holding();
+    let (mut world, dir) = with_delegation();
     world.act(Action::RaiseFeatureLevel(5));
     let ino = world.create(0, Ino::ROOT, "f", FileKind::Fifo);
     world.op(0, Op::Link { ino, parent: dir, name: b"link".to_vec() }).unwrap();

@@ -37,7 +37,7 @@ pub(crate) fn is_short(me: MonitorId, group: &Group) -> bool {
 
 /// Returns the error with which an operation is refused while the monitors are short of space.
 pub(crate) fn refusal(read: &dyn Read, op: &Op) -> Result<Option<Errno>, StoreError> {
-    // A mount that may not hold a directory asks for each change instead.
+    // A mount that gets no delegation of a directory asks for each change instead.
     let errno = if op.wanted_directory().is_some() { Errno::Busy } else { Errno::NoSpace };
     Ok((grows(op) || query::adds_to_protected(read, op)?).then_some(errno))
 }

@@ -15,9 +15,9 @@ mod backups;
 mod cluster;
 mod consensus;
 mod crowds;
+mod delegations;
 mod doors;
 mod expulsion;
-mod held;
 mod janitors;
 mod leaderships;
 mod locks;
@@ -41,7 +41,7 @@ use crate::env::random::{Random, SystemRandom};
 use crate::env::sim::run::simulate;
 use crate::env::system::rpc::{Connection, serve_echo};
 use crate::env::task;
-use crate::types::timing::{LEASE, RECALL_TIMEOUT, SESSION_TIMEOUT};
+use crate::types::timing::{GRANT_TERM, RECALL_TIMEOUT, SESSION_TIMEOUT};
 use crate::types::{ClusterId, DiskRoom, Incarnation, MonitorId, Width};
 use crate::types::{
     Codec, DataVersion, Epoch, Errno, FileKind, Ino, Program, ServerId, SessionId, ShardHash,
@@ -688,7 +688,7 @@ fn after_a_restart_a_dead_client_delays_others_only_until_its_session_expires() 
         let Response::Mutated(replies, _) = removed else { panic!("no reply: {removed:?}") };
         assert!(is_last_name_of(file, &replies), "{replies:?}");
         let took = started.elapsed();
-        assert!(took > LEASE && took < SESSION_TIMEOUT + Duration::from_secs(5), "{took:?}");
+        assert!(took > GRANT_TERM && took < SESSION_TIMEOUT + Duration::from_secs(5), "{took:?}");
         monitor.stop().await;
     });
 }

@@ -146,7 +146,7 @@ async fn calls_after_the_end_of_the_lease_renew_it_first(client: &Client<'_>) {
     let meanwhile = async {
         client.forget_replies().await;
         client.other().truncate(ino, 0).await.unwrap();
-        while client.fs.session.lease().is_some() {
+        while client.fs.session.grant_term().is_some() {
             sleep(Duration::from_secs(1)).await;
         }
         assert!(poll!(&mut stat).is_pending() && poll!(&mut create).is_pending());

@@ -94,7 +94,7 @@ impl Leadership {
 
     /// Returns `Busy` if the operation asks for a lock delegation that would soon be recalled.
     /// During the grace period, the leader does not know all waiters yet.
-    pub(super) fn must_not_hold_locks(&self, op: &Op) -> Option<Errno> {
+    pub(super) fn must_not_delegate_locks(&self, op: &Op) -> Option<Errno> {
         let Op::HoldLocks { ino } = *op else { return None };
         let mut state = self.state.lock();
         let is_wanted = state.sessions.in_grace()

@@ -1,8 +1,8 @@
 //! The leader's handling of client requests.
 
 mod chain;
+mod delegations;
 mod feed;
-mod hold;
 mod locks;
 mod mutate;
 mod order;

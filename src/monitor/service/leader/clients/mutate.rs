@@ -161,8 +161,8 @@ impl Leadership {
             false => refused,
         };
         let refused = refused.or_else(|| self.must_wait(session, &mutation.op));
-        let refused = refused.or_else(|| self.must_not_hold(session, &mutation.op));
-        let refused = refused.or_else(|| self.must_not_hold_locks(&mutation.op));
+        let refused = refused.or_else(|| self.must_not_delegate(session, &mutation.op));
+        let refused = refused.or_else(|| self.must_not_delegate_locks(&mutation.op));
         let refused = refused.or(self.refuses_rewrite(&mutation.op)?.then_some(Errno::Busy));
         // Applying it would fail too, but the name would be in the log by then.
         let refused = refused
@@ -172,7 +172,7 @@ impl Leadership {
             None => {
                 let mut mutation = Box::new(mutation.clone());
                 if let Op::Create(create) = &mut mutation.op
-                    && create.holds_directory()
+                    && create.wants_delegation()
                 {
                     create.open = self.gives_delegations();
                 }

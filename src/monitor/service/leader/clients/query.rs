@@ -213,7 +213,8 @@ impl Leadership {
 
     /// Grants leases on the inodes in `told`, which were read at `since` or later, except those
     /// that other sessions `held` then. Returns the inodes that got no lease. No lease counts if
-    /// another session now holds an inode that the call has `touched`: see [`hold`](super::hold).
+    /// another session now holds an inode that the call has `touched`: see
+    /// [`delegations`](super::delegations).
     fn lease(
         &self,
         session: SessionId,

@@ -18,7 +18,7 @@ use crate::monitor::service::origin::Origin;
 use crate::monitor::store::StoreError;
 use crate::types::level::SHORT_TERM_LEVEL;
 use crate::types::limits::NAME_MAX;
-use crate::types::timing::LEASE;
+use crate::types::timing::GRANT_TERM;
 use crate::types::{Ino, LeaseStamp, SessionId, Slot, SlotSeq, VolumeId};
 use crate::wire::claims::Hold;
 use crate::wire::leases::GiveBack;
@@ -166,7 +166,7 @@ impl Leadership {
                 session,
                 cluster: self.member.cluster,
                 monitors,
-                lease_ms: u64::try_from(LEASE.as_millis()).expect("twelve seconds"),
+                lease_ms: u64::try_from(GRANT_TERM.as_millis()).expect("twelve seconds"),
                 placement: state.servers.placement(),
                 credits: state.room(self.clock.monotonic()).credits,
                 policy,

@@ -1,6 +1,6 @@
 //! Tracks which client sessions are alive.
 //!
-//! Renewals keep a session alive. The client stops using its grants and locks `LEASE` after it
+//! Renewals keep a session alive. The client stops using its grants and locks `GRANT_TERM` after it
 //! *sent* the last renewal that was answered. The leader evicts the session [`SESSION_TIMEOUT`]
 //! after that renewal *arrived*. The difference allows for clock drift and message delay. Because
 //! the client's timer starts earlier and is shorter, the client always stops before its grants and
@@ -8,7 +8,7 @@
 //!
 //! This timeout is the only way in which a session is evicted. If a session renews but does not
 //! release something that others are waiting for, it is no longer extended, until it shows progress
-//! or times out. (Evicting it at once would let it serve stale data for the rest of its lease.)
+//! or times out. (Evicting it at once would let it serve stale data for the rest of its term.)
 //!
 //! Shared leases end much earlier ([`wire::leases`](crate::wire::leases)). If a change is still
 //! waiting for one [`SHARED_TIMEOUT`] after the session's last extension, the session is
@@ -57,9 +57,9 @@ pub(crate) struct Sessions {
 /// The outcome of a renewal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Renewal {
-    /// The lease is extended for a full term.
+    /// The session is extended for a full term.
     Prolonged,
-    /// The lease is not extended, because the session is ignoring a recall that others wait for.
+    /// The session is not extended, because the session is ignoring a recall that others wait for.
     Withheld,
     /// There is no such session.
     Gone,
@@ -67,7 +67,7 @@ pub(crate) enum Renewal {
 
 #[derive(Debug)]
 struct Live {
-    /// When the session's lease was last extended.
+    /// When the session's grant term was last extended.
     renewed: Duration,
     /// The time from that extension to the latest progress of an unfinished attachment.
     postponement: Duration,
@@ -420,7 +420,7 @@ impl Live {
 mod tests {
     use super::*;
     use crate::env::fixtures::at;
-    use crate::types::timing::LEASE;
+    use crate::types::timing::GRANT_TERM;
 
     const ONE: SessionId = SessionId(1);
     const TWO: SessionId = SessionId(2);
@@ -429,7 +429,7 @@ mod tests {
 
     #[test]
     fn a_silent_session_expires_after_the_client_has_stopped_trusting_its_cache() {
-        assert!(LEASE < SESSION_TIMEOUT);
+        assert!(GRANT_TERM < SESSION_TIMEOUT);
         let mut sessions = Sessions::default();
         sessions.opened(ONE, at(0));
         sessions.opened(TWO, at(0));
@@ -535,11 +535,11 @@ mod tests {
         sessions.opened(ONE, at(0));
         assert_eq!(sessions.renewed(ONE, at(10), false), Renewal::Prolonged);
         sessions.recalled(ONE, FILE, at(10));
-        assert_eq!(sessions.expired(at(10) + LEASE), []);
+        assert_eq!(sessions.expired(at(10) + GRANT_TERM), []);
         // If the client renews but ignores the recall, its last extended lease counts.
         for second in 10..40 {
             if sessions.renewed(ONE, at(second), false) == Renewal::Prolonged {
-                assert_eq!(sessions.expired(at(second) + LEASE), []);
+                assert_eq!(sessions.expired(at(second) + GRANT_TERM), []);
             }
         }
         assert_eq!(sessions.expired(at(40)), [ONE]);

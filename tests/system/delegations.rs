@@ -21,7 +21,7 @@ tests![
     a_tree_is_saved_as_it_was_shown,
     everyday_programs_need_few_requests,
     others_see_each_name_at_once,
-    a_file_moved_into_a_held_directory_stays_open_on_another_mount,
+    a_file_moved_into_a_delegated_directory_stays_open_on_another_mount,
     a_killed_move_is_not_overtaken_by_a_removal,
     admin_commands_see_files_that_were_just_created,
     a_listing_finishes_while_another_mount_keeps_creating_files
@@ -93,7 +93,7 @@ fn a_tree_is_saved_as_it_was_shown() {
 
 fn others_see_each_name_at_once() {
     let (cluster, one, two) = two_mounts();
-    // Each in a directory of its own: one that was looked at is not held again.
+    // Each in a directory of its own: one that was looked at is not delegated again.
     for number in 0..if long() { 10_000 } else { 60 } {
         let [here, there] = [&one, &two].map(|mount| mount.join(number.to_string()));
         fs::create_dir(&here).and_then(|()| File::create_new(here.join("a"))).expect("made");
@@ -139,7 +139,7 @@ fn while_writing(dir: &Path, meanwhile: impl FnOnce()) -> (u64, io::Result<()>) 
     (written(), ended)
 }
 
-fn a_file_moved_into_a_held_directory_stays_open_on_another_mount() {
+fn a_file_moved_into_a_delegated_directory_stays_open_on_another_mount() {
     let (_cluster, one, two) = two_mounts();
     fs::write(one.join("f"), "to its end").expect("written");
     let (open, moved) = (File::open(two.join("f")).expect("opened"), one.join("d/f"));
@@ -266,7 +266,7 @@ fn random_names_are_as_on_a_local_disk() {
         let (model, mut mount) = (cluster.scratch().join(&name), &mounts[0]);
         fs::create_dir(&model).and_then(|()| fs::create_dir(mount.join(&name))).expect("made");
         for call in 0..60 {
-            // Seldom, so that directories are held in between.
+            // Seldom, so that directories are delegated in between.
             if random.below(20) == 0 {
                 mount = &mounts[random.below(3) as usize];
             }

@@ -19,7 +19,7 @@ use crate::wire::queries::{Answer, Query};
 impl Leadership {
     /// Returns `Busy` if the operation asks for a delegation of a directory that other sessions
     /// use.
-    pub(super) fn must_not_hold(&self, session: SessionId, op: &Op) -> Option<Errno> {
+    pub(super) fn must_not_delegate(&self, session: SessionId, op: &Op) -> Option<Errno> {
         let (dir, mut state) = (op.wanted_directory()?, self.state.lock());
         let is_shared = state.contended.contains(dir, self.clock.monotonic())
             || state.leases.is_common(session, dir);

@@ -3,8 +3,8 @@
 use super::*;
 use crate::wire::deferred_ops::{DeferredOp, Named};
 
-const HOLD: Op = Op::Hold { dir: Ino::ROOT };
-const HELD: Result<Reply, Errno> = Ok(Reply::Held { parent: Ino::ROOT });
+const DELEGATE: Op = Op::Hold { dir: Ino::ROOT };
+const DELEGATED: Result<Reply, Errno> = Ok(Reply::Held { parent: Ino::ROOT });
 const RELEASE: Op = Op::Release { ino: Ino::ROOT };
 
 /// Opens two clients. The second has a file open, without a grant or a lease.
@@ -31,16 +31,16 @@ fn a_directory_that_others_cache_or_have_asked_for_is_not_delegated() {
         let (mut one, other, file) = beside_a_file(&cluster, &monitor).await;
         for ino in [Ino::ROOT, file] {
             let answer = other.peer.call(&other.attr(ino)).await;
-            assert_eq!(one.mutate(HOLD).await, Err(Errno::Busy));
+            assert_eq!(one.mutate(DELEGATE).await, Err(Errno::Busy));
             one.mutate(RELEASE).await.unwrap();
             forget(&other, ino, answer).await;
         }
-        assert_eq!(one.mutate(HOLD).await, HELD);
+        assert_eq!(one.mutate(DELEGATE).await, DELEGATED);
         let asked = other.begin(&other.attr(file));
         assert_eq!(one.peer.recalled().await, [Ino::ROOT]);
         one.mutate(RELEASE).await.unwrap();
         forget(&other, file, asked.await.unwrap()).await;
-        assert_eq!(one.mutate(HOLD).await, Err(Errno::Busy));
+        assert_eq!(one.mutate(DELEGATE).await, Err(Errno::Busy));
         monitor.stop().await;
     });
 }
@@ -50,14 +50,14 @@ fn a_recall_for_a_snapshot_does_not_prevent_the_next_delegation() {
     simulate(async || {
         let (cluster, monitor) = Cluster::new().started().await;
         let mut one = Client::open_as(&cluster.credentials(Role::Client, "admin"), &monitor).await;
-        assert_eq!(one.mutate(HOLD).await, HELD);
+        assert_eq!(one.mutate(DELEGATE).await, DELEGATED);
         let name = "s".to_owned();
         let snapshot = crate::wire::admin::Request::CreateSnapshot { directory: Ino::ROOT, name };
         let taken = one.begin(&Request::Admin(snapshot));
         assert_eq!(one.peer.recalled().await, [Ino::ROOT]);
         one.mutate(RELEASE).await.unwrap();
         assert!(matches!(taken.await.unwrap(), Response::Admin(_)));
-        assert_eq!(one.mutate(HOLD).await, HELD);
+        assert_eq!(one.mutate(DELEGATE).await, DELEGATED);
         monitor.stop().await;
     });
 }
@@ -71,7 +71,7 @@ fn deferred_removals_wait_for_all_clients_without_penalty_for_their_sender() {
         let monitor = cluster.hosts[0].start(config()).await.unwrap();
         let (mut one, mut other, file) = beside_a_file(&cluster, &monitor).await;
         let mut reader = Client::open(&cluster, &monitor).await;
-        assert_eq!(one.mutate(HOLD).await, HELD);
+        assert_eq!(one.mutate(DELEGATE).await, DELEGATED);
         monitor.stop().await;
 
         let monitor = cluster.hosts[0].start(config()).await.unwrap();
