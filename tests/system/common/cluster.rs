@@ -19,74 +19,77 @@ use super::{wait_for, wait_until};
 /// The program under test.
 pub(crate) const OKAPIFS: &TestedProgram = &TestedProgram;
 
-/// Longer than a server may be silent before it counts as down.
+/// A timeout that is long enough for the monitors to mark a silent server as down.
 pub(crate) const DETECTION: Duration = Duration::from_secs(30);
 
-/// A cluster of real processes; all of them end with this value, also when a test panics.
+/// A cluster of real processes. Dropping it ends all of them, even if the test panics.
 pub(crate) struct Cluster {
     dir: TempDir,
     mounts: usize,
-    /// Mountpoints of mounts that were made by hand.
+    /// The mountpoints that the test has mounted itself, without `okapifs up`.
     others: Vec<PathBuf>,
     shape: Vec<String>,
-    /// Whether its agent restarts what dies; most tests look at what the others do meanwhile.
+    /// True if the agent restarts processes that die. Most tests turn this off, so that they can
+    /// observe the cluster while a process is down.
     is_supervised: bool,
-    /// What its processes are started from.
+    /// The binary from which the cluster's processes are started.
     program: PathBuf,
-    /// The level at which its monitors stay.
+    /// The compatibility level at which the monitors stay (`hold_level`).
     held_at: Option<u32>,
-    /// The server that is dead and not started again.
+    /// The server that [`Self::lose_server`] has killed, and that must not be restarted yet.
     lost: Mutex<Option<String>>,
-    /// Who kills its leaders.
+    /// The background thread that [`Self::kill_leaders`] has started.
     killer: Mutex<Option<Killer>>,
 }
 
 /// Changes the directory of a cluster that has not started yet.
 pub(crate) type Prepare = fn(&Path);
 
-/// What a cluster is made of, if not by the program under test from nothing.
+/// Options for creating a cluster. By default, the program under test creates an empty one.
 #[derive(Default)]
 struct Origin<'a> {
-    /// A copy of this program runs it, which may be replaced.
+    /// The cluster runs from a copy of this binary, so that the test can replace the copy.
     installed: Option<&'a Path>,
-    /// The level at which its monitors stay.
+    /// The compatibility level at which the monitors stay (`hold_level`).
     held_at: Option<u32>,
-    /// The first contents of its directory, and a function that changes them before the start.
+    /// An archive of the cluster's directory, and a function that changes the unpacked files before
+    /// the cluster starts.
     archive: Option<(&'a Path, Prepare)>,
-    /// The address at which other hosts reach it.
+    /// The address at which other hosts reach the cluster.
     listen: Option<&'a str>,
 }
 
 impl Cluster {
-    /// A running cluster with one mount, in which what dies stays dead until [`Self::up`]; skips
-    /// the test where nothing can be mounted.
+    /// Starts a cluster with one mount. A process that dies is not restarted until [`Self::up`].
+    /// Skips the test if FUSE is not available.
     pub(crate) fn new(servers: u32, data: u8, parity: u8) -> Self {
         let shape = [("servers", servers), ("data", data.into()), ("parity", parity.into())];
         Self::start(&shape, false, Origin::default())
     }
 
-    /// One whose agent starts again what dies.
+    /// Like [`Self::new`], but the agent restarts processes that die.
     pub(crate) fn supervised(servers: u32, data: u8, parity: u8) -> Self {
         let shape = [("servers", servers), ("data", data.into()), ("parity", parity.into())];
         Self::start(&shape, true, Origin::default())
     }
 
-    /// The same, of a program that may be replaced ([`Self::install`]).
+    /// Like [`Self::supervised`], but runs a copy of the binary that [`Self::install`] can replace.
     pub(crate) fn installed(servers: u32, data: u8, parity: u8) -> Self {
         let shape = [("servers", servers), ("data", data.into()), ("parity", parity.into())];
         let installed = Some(Path::new(OKAPIFS));
         Self::start(&shape, true, Origin { installed, ..Origin::default() })
     }
 
-    /// One of several monitors, all of which vote, and three servers, whose agent starts again what
-    /// dies.
+    /// Starts a supervised cluster with this many monitors and three servers, and waits until all
+    /// the monitors vote.
     pub(crate) fn of_monitors(monitors: u32) -> Self {
         let cluster = Self::start(&[("monitors", monitors)], true, Origin::default());
         cluster.wait_healthy();
         cluster
     }
 
-    /// The same, as an older release would make it.
+    /// Like [`Self::of_monitors`], but the cluster stays at this compatibility level, as if an
+    /// older release had created it.
     pub(crate) fn held_at(level: u32, monitors: u32) -> Self {
         let origin = Origin {
             installed: Some(Path::new(OKAPIFS)),
@@ -98,7 +101,7 @@ impl Cluster {
         cluster
     }
 
-    /// A supervised cluster that other hosts can reach at `address`.
+    /// Starts a supervised cluster that other hosts can reach at `address`.
     pub(crate) fn listening(monitors: u32, address: &str) -> Self {
         let origin = Origin { listen: Some(address), ..Origin::default() };
         let cluster = Self::start(&[("monitors", monitors)], true, origin);
@@ -106,7 +109,7 @@ impl Cluster {
         cluster
     }
 
-    /// One of three monitors that a program of another release makes.
+    /// Starts a supervised cluster with three monitors from the binary of another release.
     pub(crate) fn of_release(program: &Path) -> Self {
         let origin = Origin { installed: Some(program), ..Origin::default() };
         let cluster = Self::start(&[("monitors", 3)], true, origin);
@@ -114,32 +117,32 @@ impl Cluster {
         cluster
     }
 
-    /// One whose directory was packed by tar(1).
+    /// Starts a supervised cluster from a tar archive of its directory.
     pub(crate) fn unpacked(archive: &Path, prepare: Prepare) -> Self {
         Self::start(&[], true, Origin { archive: Some((archive, prepare)), ..Origin::default() })
     }
 
-    /// What is started from now on is of this release; what runs goes on, but for mounts, which
-    /// give way.
+    /// Installs the program under test, and restarts the agent without `hold_level`. Mounts hand
+    /// over to the new binary. Other processes keep running the old one until they are restarted.
     pub(crate) fn install_release(&mut self) {
         self.held_at = None;
         self.install_program(Path::new(OKAPIFS));
     }
 
-    /// The same with any program.
+    /// Replaces the installed binary with a copy of `program`, and restarts the agent from it.
     pub(crate) fn install_program(&self, program: &Path) {
         self.install(|path| fs::copy(program, path).map(drop));
         self.kill_agent();
         self.up();
     }
 
-    /// Puts what `write` writes in the place of the release that was installed.
+    /// Replaces the installed binary with the file that `write` creates.
     pub(crate) fn install(&self, write: impl FnOnce(&Path) -> std::io::Result<()>) {
         install(self.scratch(), write);
     }
 
-    /// Kills the agent, and waits until it is dead: one that is about to die cannot be asked for
-    /// anything.
+    /// Kills the agent, and waits until it has exited. Otherwise the next command could send its
+    /// request to the dying agent.
     pub(crate) fn kill_agent(&self) {
         let agent = self.agent_pid();
         send(agent, libc::SIGKILL);
@@ -197,20 +200,21 @@ impl Cluster {
         cluster
     }
 
-    /// Saves the master key; where.
+    /// Saves the master key to a file, and returns the file's path.
     pub(crate) fn save_key(&self) -> String {
         let file = self.scratch().join("master.key").display().to_string();
         self.have_done(&["key", "save", &file]);
         file
     }
 
-    /// Encrypts the root volume, which is empty.
+    /// Encrypts the root volume, which must be empty.
     pub(crate) fn encrypt(&self) {
         self.save_key();
         self.have_done(&["volume", "set", &self.mnt().to_string_lossy(), "--encrypt"]);
     }
 
-    /// From here on [`Self::up`] starts the monitors that have a directory, however many they are.
+    /// Lets the test add or remove monitors: from now on, [`Self::up`] starts every monitor that
+    /// has a directory, instead of a fixed number.
     pub(crate) fn let_monitors_change(&mut self) {
         self.leave_open("--monitors");
     }
@@ -221,7 +225,7 @@ impl Cluster {
         }
     }
 
-    /// Kills a server for good: nobody starts it until [`Self::relieve`].
+    /// Kills a server, and keeps it from being restarted until [`Self::relieve`].
     pub(crate) fn lose_server(&mut self, name: &str) {
         // Omit `--servers` from now on, so that `up` starts only the servers that have a
         // configuration.
@@ -235,7 +239,7 @@ impl Cluster {
         *self.lost.get_mut().expect("no panic") = Some(name.to_owned());
     }
 
-    /// Machines with these servers are gone, and their disks with them.
+    /// Kills these servers and deletes their directories, as if their machines were destroyed.
     pub(crate) fn destroy_servers(&self, names: &[&str]) {
         let pids: Vec<u32> = names.iter().map(|name| self.server_pid(name)).collect();
         let gone = self.scratch().join("gone");
@@ -247,14 +251,15 @@ impl Cluster {
         fs::remove_dir_all(gone).expect("removed");
     }
 
-    /// Changes a line of a monitor's configuration, and has it started again with that.
+    /// Sets a key in a monitor's configuration, kills the monitor so that the agent restarts it,
+    /// and waits until the cluster is healthy.
     pub(crate) fn configure_monitor(&self, name: &str, key: &str, value: &str) {
         self.configure(&format!("{name}/monitor.toml"), key, value);
         send(self.unit_pid(name), libc::SIGKILL);
         self.wait_healthy();
     }
 
-    /// Changes a line of a configuration file.
+    /// Sets a key in a configuration file, whose path is relative to [`Self::root`].
     pub(crate) fn configure(&self, file: &str, key: &str, value: &str) {
         let path = self.root().join(file);
         let before = fs::read_to_string(&path).expect("read");
@@ -264,7 +269,7 @@ impl Cluster {
         fs::write(&path, format!("{key} = {value}\n{}\n", lines.join("\n"))).expect("written");
     }
 
-    /// Waits until no stripe lacks anything and nothing is to be moved any more.
+    /// Waits until every stripe has its full redundancy and no shard remains to be moved.
     pub(crate) fn wait_redundant(&self, patience: Duration) {
         wait_until("everything is whole", patience, || {
             let status = status_of(&self.root()).ok_or(Value::Null)?;
@@ -273,13 +278,14 @@ impl Cluster {
         });
     }
 
-    /// Has whoever leads killed, again and again, until [`Self::relieve`].
+    /// Starts a thread that repeatedly kills the current leader until [`Self::relieve`].
     pub(crate) fn kill_leaders(&self, rest: Duration, seed: u64) {
         let killer = Killer::start(self.root(), rest, seed);
         *self.killer.lock().expect("no panic") = Some(killer);
     }
 
-    /// Ends all faults, and waits until all is well; how many leaders were killed.
+    /// Ends the injected faults, and waits until the cluster is healthy again. Returns the number
+    /// of leaders that were killed.
     pub(crate) fn relieve(&self) -> usize {
         let killer = self.killer.lock().expect("no panic").take();
         let lost = self.lost.lock().expect("no panic").take();
@@ -296,7 +302,7 @@ impl Cluster {
         killed
     }
 
-    /// Starts whatever does not run.
+    /// Runs `okapifs up`, which starts every process that is not running.
     pub(crate) fn up(&self) {
         let mut command = Command::new(&self.program);
         command.arg("up").arg(self.root()).arg("--detach").args(&self.shape);
@@ -312,29 +318,29 @@ impl Cluster {
         success(&mut command);
     }
 
-    /// Stops everything in order.
+    /// Runs `okapifs down`, which stops all processes cleanly.
     pub(crate) fn down(&self) {
         success(Command::new(OKAPIFS).arg("down").arg(self.root()));
     }
 
-    /// Adds a mount of the same cluster.
+    /// Adds a mount of the same cluster, and returns its mountpoint.
     pub(crate) fn add_mount(&mut self) -> PathBuf {
         self.mounts += 1;
         self.up();
         self.mount(self.mounts - 1)
     }
 
-    /// Mounts `source` with another client configuration.
+    /// Mounts `source` with another client configuration, and returns the mountpoint.
     pub(crate) fn mount_as(&mut self, config: &str, source: &str) -> PathBuf {
         self.mount_saying(config, source).0
     }
 
-    /// The same, and what was said meanwhile.
+    /// Like [`Self::mount_as`], but also returns the output of the mount command.
     pub(crate) fn mount_saying(&mut self, config: &str, source: &str) -> (PathBuf, String) {
         self.mount_with(&format!("config={config}"), source)
     }
 
-    /// Mounts the root with more options.
+    /// Mounts the root directory with additional mount options, and returns the mountpoint.
     pub(crate) fn mount_root_with(&mut self, options: &str) -> PathBuf {
         let status = self.status();
         let monitor = status["monitors"][0]["address"].as_str().expect("text").to_owned();
@@ -356,22 +362,22 @@ impl Cluster {
         (mountpoint, text(&output))
     }
 
-    /// The directory of `okapifs up`.
+    /// Returns the cluster's directory, which is passed to `okapifs up`.
     pub(crate) fn root(&self) -> PathBuf {
         self.dir.path().join("cluster")
     }
 
-    /// A directory beside it that goes with it.
+    /// Returns a directory for the test's own files. It is deleted with the cluster.
     pub(crate) fn scratch(&self) -> &Path {
         self.dir.path()
     }
 
-    /// A mountpoint.
+    /// Returns the mountpoint with this number, counted from 0.
     pub(crate) fn mount(&self, number: usize) -> PathBuf {
         self.dir.path().join(format!("mnt{number}"))
     }
 
-    /// The first mountpoint.
+    /// Returns the first mountpoint.
     pub(crate) fn mnt(&self) -> PathBuf {
         self.mount(0)
     }
@@ -383,43 +389,43 @@ impl Cluster {
         command.output().expect("the program can be run")
     }
 
-    /// Has an administration command do what it says.
+    /// Runs an administration command, and asserts that it succeeds.
     pub(crate) fn have_done(&self, arguments: &[&str]) {
         let output = self.okapifs(arguments);
         assert!(output.status.success(), "{arguments:?}: {}", text(&output));
     }
 
-    /// `okapifs status --json`.
+    /// Returns the parsed output of `okapifs status --json`.
     pub(crate) fn status(&self) -> Value {
         let output = self.okapifs(&["status", "--json"]);
         assert!(output.status.success(), "status: {}", text(&output));
         serde_json::from_slice(&output.stdout).expect("status prints JSON")
     }
 
-    /// `okapifs events`.
+    /// Returns the output of `okapifs events`.
     pub(crate) fn events(&self) -> String {
         String::from_utf8(self.okapifs(&["events"]).stdout).expect("text")
     }
 
-    /// What is removed is gone, and nobody makes snapshots but the test.
+    /// Turns off the root volume's history, so that no automatic snapshot keeps deleted data.
     pub(crate) fn without_history(&self) {
         let mnt = self.mnt();
         success(Command::new(OKAPIFS).args(["volume", "set", "--history", "off"]).arg(mnt));
     }
 
-    /// Everything that was written on the first mount is durable.
+    /// Makes all writes on the first mount durable.
     pub(crate) fn sync(&self) {
         success(Command::new(OKAPIFS).arg("sync").arg(self.mnt()));
     }
 
-    /// `okapifs check --data` finds nothing. Faults are over then.
+    /// Ends the injected faults, and asserts that `okapifs check --data` finds no problem.
     pub(crate) fn assert_clean(&self) {
         self.relieve();
         let output = self.okapifs(&["check", "--data"]);
         assert!(output.status.success(), "check --data: {}", text(&output));
     }
 
-    /// Process id of a server, as `status` tells it.
+    /// Returns the process ID of a server, as `status` reports it.
     pub(crate) fn server_pid(&self, name: &str) -> u32 {
         let status = self.status();
         let servers = status["servers"].as_array().expect("servers is a list");
@@ -443,20 +449,21 @@ impl Cluster {
         })
     }
 
-    /// All processes of the cluster, the agent first, also those that are not ready.
+    /// Returns the IDs of the cluster's processes, including those that are not ready yet. The
+    /// agent comes first.
     pub(crate) fn pids(&self) -> Vec<u32> {
         pids_of(&self.root())
     }
 
-    /// Process id of the agent.
+    /// Returns the process ID of the agent.
     pub(crate) fn agent_pid(&self) -> u32 {
         let file = fs::read(self.root().join("run/agent.json")).expect("an agent runs");
         let running: Value = serde_json::from_slice(&file).expect("JSON");
         u32::try_from(running["pid"].as_u64().expect("a number")).expect("a pid")
     }
 
-    /// A process that the agent runs, as `status` tells it: `name`, `state`, `start`, `pid`,
-    /// `failures`, `trouble`.
+    /// Returns a unit's entry in `status`, which has the fields `name`, `state`, `start`, `pid`,
+    /// `failures` and `trouble`.
     pub(crate) fn unit(&self, name: &str) -> Value {
         let status = self.status();
         let units = status["units"].as_array().expect("units is a list");
@@ -465,12 +472,12 @@ impl Cluster {
         unit.unwrap_or_else(|| panic!("no {name} in {status}")).clone()
     }
 
-    /// Process id of what the agent runs under a name that begins so.
+    /// Returns the process ID of the unit whose name begins with `name`.
     pub(crate) fn unit_pid(&self, name: &str) -> u32 {
         u32::try_from(self.unit(name)["pid"].as_u64().expect("it runs")).expect("a pid")
     }
 
-    /// Process id of a mount.
+    /// Returns the process ID of a mount.
     pub(crate) fn mount_pid(&self, number: usize) -> u32 {
         let status = self.status();
         let mut units = status["units"].as_array().expect("units is a list").iter();
@@ -481,7 +488,7 @@ impl Cluster {
         u32::try_from(pid.expect("it is mounted")).expect("a pid")
     }
 
-    /// Name of the monitor that leads.
+    /// Returns the name of the monitor that is the leader.
     pub(crate) fn leader(&self) -> String {
         let status = self.status();
         let mut monitors = status["monitors"].as_array().expect("monitors is a list").iter();
@@ -508,14 +515,14 @@ impl Cluster {
         });
     }
 
-    /// Pulls the plug.
+    /// Kills all the cluster's processes at once, including the mounts' keepers.
     pub(crate) fn kill_everything(&self) {
         kill_all(|| [self.pids(), keepers_in(self.scratch())].concat());
     }
 }
 
 impl Cluster {
-    /// What the mounts have logged so far.
+    /// Returns the text that the mounts have logged so far.
     pub(crate) fn mount_log(&self) -> String {
         let logs = fs::read_dir(self.root().join("logs")).expect("there are logs");
         let paths = logs.map(|entry| entry.expect("read").path());
@@ -545,7 +552,8 @@ impl Drop for Cluster {
     }
 }
 
-/// Puts what `write` writes in the place of the program that is installed in that directory.
+/// Replaces the binary that is installed in `dir` with the file that `write` creates, and returns
+/// the binary's path.
 pub(crate) fn install(dir: &Path, write: impl FnOnce(&Path) -> std::io::Result<()>) -> PathBuf {
     let (written, unfinished) = (dir.join("okapifs.written"), dir.join("okapifs.new"));
     let program = dir.join("okapifs");
@@ -557,8 +565,8 @@ pub(crate) fn install(dir: &Path, write: impl FnOnce(&Path) -> std::io::Result<(
     program
 }
 
-/// The last lines of every log of a cluster's or node's directory, for whoever has to find out what
-/// went wrong.
+/// Prints the last lines of every log in a cluster's or node's directory, to help diagnose a failed
+/// test.
 pub(crate) fn print_logs(root: &Path) {
     print_logs_in(&root.join("logs"));
 }
@@ -578,7 +586,7 @@ fn print_logs_in(dir: &Path) {
     }
 }
 
-/// Skips the test where nothing can be mounted.
+/// Skips the test if FUSE is not available.
 pub(crate) fn need_fuse() {
     if !Path::new("/dev/fuse").exists() {
         skip("there is no /dev/fuse");
@@ -589,8 +597,8 @@ pub(crate) fn need_fuse() {
     }
 }
 
-/// All processes of a cluster's or node's directory, the agent first, also those that are not
-/// ready.
+/// Returns the IDs of the processes that run from a cluster's or node's directory, including those
+/// that are not ready yet. The agent comes first.
 pub(crate) fn pids_of(root: &Path) -> Vec<u32> {
     let entries = fs::read_dir(root.join("run")).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
@@ -607,7 +615,7 @@ pub(crate) fn pids_of(root: &Path) -> Vec<u32> {
     pids.collect()
 }
 
-/// All processes of ours that name something in that directory when they are started.
+/// Returns the IDs of the OkapiFS processes whose command lines contain a path in `dir`.
 pub(crate) fn pids_in(dir: &Path) -> Vec<u32> {
     let dir = dir.to_string_lossy().into_owned();
     let processes = fs::read_dir("/proc").expect("there is /proc").flatten();
@@ -620,40 +628,41 @@ pub(crate) fn pids_in(dir: &Path) -> Vec<u32> {
     pids.filter(names_it).collect()
 }
 
-/// What `okapifs status --json` says, if anybody answers it.
+/// Returns the parsed output of `okapifs status --json`, or `None` if the cluster does not answer.
 pub(crate) fn status_of(root: &Path) -> Option<Value> {
     let mut command = Command::new(OKAPIFS);
     command.arg("--cluster").arg(root).args(["status", "--json"]);
     serde_json::from_slice(&command.output().expect("the program can be run").stdout).ok()
 }
 
-/// Runs a command that must succeed, and gives what it printed.
+/// Runs a command, asserts that it succeeds, and returns its standard output.
 pub(crate) fn success(command: &mut Command) -> String {
     let output = command.output().expect("the program can be run");
     assert!(output.status.success(), "{command:?}: {}", text(&output));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Everything that a command said.
+/// Returns a command's standard output, followed by its standard error.
 pub(crate) fn text(output: &Output) -> String {
     let both = [output.stdout.as_slice(), output.stderr.as_slice()].concat();
     String::from_utf8_lossy(&both).into_owned()
 }
 
-/// Returns true once a process has taken SIGSTOP.
+/// Returns true once SIGSTOP has stopped the process.
 pub(crate) fn is_stopped(pid: &u32) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status"));
     status.expect("it is there").contains("State:\tT")
 }
 
-/// Sends a signal.
+/// Sends a signal to a process.
 pub(crate) fn send(pid: u32, signal: i32) {
     let pid = i32::try_from(pid).expect("a pid");
     // SAFETY: kill(2) takes two numbers and touches no memory of ours.
     unsafe { libc::kill(pid, signal) };
 }
 
-/// Whether a living process is one of ours: a test never signals a stranger.
+/// Returns true if the process is alive and runs OkapiFS. Tests check this so that they never
+/// signal an unrelated process.
 pub(crate) fn is_okapifs(pid: u32) -> bool {
     let program = fs::read_link(format!("/proc/{pid}/exe"));
     // Check only the file name, because fsx and the tests may be in a directory named `okapifs`.

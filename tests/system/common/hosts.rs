@@ -27,34 +27,35 @@ use super::net::Net;
 use super::runner::runs_in;
 use super::{wait_for, wait_until};
 
-/// How many hosts there are.
+/// The default number of hosts.
 const HOSTS: usize = 5;
-/// How many of them have a monitor: the first ones.
+/// The number of monitors. They run on the first hosts.
 pub(crate) const MONITORS: usize = 3;
-/// How many of them have a server: the first ones.
+/// The default number of servers. They run on the first hosts.
 const SERVERS: usize = 4;
-/// The host that mounts.
+/// The host that mounts the filesystem.
 pub(crate) const CLIENT: usize = 5;
-/// How long a process may take until it is ready, and a healed network until all is well.
+/// How long to wait for a process to become ready, or for the cluster to become healthy after a
+/// network fault has ended.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// See the module. All of it ends with this value, also when a test panics.
+/// A cluster on separate hosts. Dropping it ends all its processes, even if the test panics.
 pub(crate) struct Hosts {
     processes: Vec<(String, Child)>,
     mounts: Vec<PathBuf>,
     servers: usize,
     dir: TempDir,
-    /// The cables.
+    /// The network between the hosts, into which a test can inject faults.
     pub(crate) net: Net,
 }
 
 impl Hosts {
-    /// A cluster that works, mounted on [`CLIENT`].
+    /// Starts the default cluster, and mounts it on [`CLIENT`].
     pub(crate) fn start() -> Self {
         Self::of(HOSTS, SERVERS)
     }
 
-    /// One of so many hosts, of which so many have a server.
+    /// Like [`Self::start`], with these numbers of hosts and servers.
     pub(crate) fn of(hosts: usize, servers: usize) -> Self {
         need_fuse();
         let net = Net::new(hosts);
@@ -81,12 +82,12 @@ impl Hosts {
         hosts
     }
 
-    /// Mounts the cluster on a host, whatever else that one does.
+    /// Mounts the cluster on a host, which may also run other processes. Returns the mountpoint.
     pub(crate) fn mount(&mut self, host: usize) -> PathBuf {
         self.mount_as(host, &self.root().join("client"))
     }
 
-    /// The same with that client configuration.
+    /// Like [`Self::mount`], with the client configuration at `config`.
     pub(crate) fn mount_as(&mut self, host: usize, config: &Path) -> PathBuf {
         let mountpoint = self.dir.path().join(format!("mnt{host}"));
         fs::create_dir_all(&mountpoint).expect("made");
@@ -100,17 +101,17 @@ impl Hosts {
         mountpoint
     }
 
-    /// Where the cluster is mounted on [`CLIENT`].
+    /// Returns the mountpoint on [`CLIENT`].
     pub(crate) fn mnt(&self) -> PathBuf {
         self.dir.path().join(format!("mnt{CLIENT}"))
     }
 
-    /// Where mounts keep what has no place in its file any more.
+    /// Returns the directory in which the mounts park data that they cannot deliver.
     pub(crate) fn parked(&self) -> PathBuf {
         self.dir.path().join("parked")
     }
 
-    /// The host whose monitor leads.
+    /// Returns the host whose monitor is the leader.
     pub(crate) fn leader(&self) -> usize {
         let status = self.status().expect("somebody leads");
         let mut monitors = status["monitors"].as_array().expect("it is a list").iter();
@@ -119,7 +120,7 @@ impl Hosts {
         number.and_then(|number| number.parse().ok()).expect("names have numbers")
     }
 
-    /// Waits until all is well, and gives how long that took.
+    /// Waits until the cluster is healthy, and returns how long that took.
     pub(crate) fn wait_healthy(&self) -> Duration {
         let since = Instant::now();
         wait_until("all is well", TIMEOUT, || match self.status() {
@@ -128,7 +129,7 @@ impl Hosts {
         })
     }
 
-    /// All that was written is durable and nothing is wrong with any block.
+    /// Makes the writes on all mounts durable, and asserts that no stored block is damaged.
     pub(crate) fn assert_clean(&self) {
         for mountpoint in &self.mounts {
             success(Command::new(OKAPIFS).arg("sync").arg(mountpoint));
@@ -137,7 +138,7 @@ impl Hosts {
         assert!(output.status.success(), "check --data: {}", text(&output));
     }
 
-    /// `okapifs status --json`, asked on [`CLIENT`].
+    /// Runs `okapifs status --json` on [`CLIENT`], and returns the parsed output, if there is any.
     pub(crate) fn status(&self) -> Option<Value> {
         let output = self.okapifs(&["status", "--json"]);
         serde_json::from_slice(&output.stdout).ok()
@@ -149,19 +150,19 @@ impl Hosts {
         command.output().expect("the program can be run")
     }
 
-    /// A directory that goes with the hosts.
+    /// Returns a directory for the test's own files. It is deleted with the cluster.
     pub(crate) fn scratch(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Has a janitor work on host 1.
+    /// Starts a janitor on host 1.
     pub(crate) fn start_janitor(&mut self) {
         let root = self.root();
         fs::create_dir_all(root.join("run")).expect("made");
         self.spawn(1, "janitor", &["janitor", root.to_str().expect("an ordinary path")]);
     }
 
-    /// The process of that name dies.
+    /// Kills the process with this name.
     pub(crate) fn kill(&mut self, name: &str) {
         let found = self.processes.iter_mut().rfind(|(known, _)| known == name);
         found.expect("it was started").1.kill().expect("killed");
@@ -185,7 +186,8 @@ impl Hosts {
         (1..=MONITORS).map(|host| format!("{}:7001", self.net.ip(host))).collect()
     }
 
-    /// As if one machine had all servers; then each is told of its own host.
+    /// Creates the directories as if all servers were on one machine, and then gives each server
+    /// the address and the failure domain of its own host.
     fn make_directories(&self) {
         let (monitors, servers) = (self.monitors(), self.servers.to_string());
         let mut init = Command::new(OKAPIFS);
@@ -200,7 +202,7 @@ impl Hosts {
         set(&self.root().join("client/okapifs.toml"), "monitors", &format!("{monitors:?}"));
     }
 
-    /// Asks the monitors that run for one more.
+    /// Runs `okapifs monitor add` to create a monitor for this host.
     fn add_monitor(&self, host: usize) {
         let root = self.root();
         let root = root.to_str().expect("an ordinary path");
@@ -209,7 +211,7 @@ impl Hosts {
         assert!(output.status.success(), "monitor add: {}", text(&output));
     }
 
-    /// Starts what a directory has on its host.
+    /// Starts the process whose directory is called `name` on a host.
     fn run(&mut self, host: usize, name: &str, command: &[&str]) {
         let home = self.root().join(name);
         let home = home.to_str().expect("an ordinary path");
@@ -242,7 +244,7 @@ impl Hosts {
         self.dir.path().join(format!("{name}.log"))
     }
 
-    /// The last lines of every log, for whoever has to find out what went wrong.
+    /// Prints the last lines of every log, to help diagnose a failed test.
     fn print_logs(&self) {
         let mut out = std::io::stderr().lock();
         for (name, _) in &self.processes {
@@ -284,7 +286,7 @@ fn is_healthy(status: &Value, servers: usize) -> bool {
         && all("servers", servers, "state", &["up"])
 }
 
-/// Gives a key of a configuration file another value.
+/// Changes the value of a key in a configuration file.
 fn set(file: &Path, key: &str, value: &str) {
     let text = fs::read_to_string(file).expect("read");
     let is_key = |line: &str| line.split('=').next().is_some_and(|name| name.trim() == key);
