@@ -87,22 +87,33 @@ pub(crate) fn apply_mode(value: &mut Vec<u8>, mode: u16) {
     }
 }
 
+/// Narrows the mode of a file that loses this encoded ACL, so that no user gains access. With an
+/// ACL, the group's bits are only an upper limit, and an entry can shut a user out.
+pub(crate) fn without_acl(mode: u32, value: &[u8]) -> u32 {
+    let common = |tags: [u16; 2]| {
+        let entries = entries(value).filter(|entry| tags.contains(&entry.tag));
+        entries.fold(7, |all, entry| all & u32::from(entry.rights) & (mode >> 3))
+    };
+    mode & (!0o77 | (common([OWNING_GROUP, USER]) << 3) | common([USER, GROUP]))
+}
+
 impl Acl {
     /// Parses the value of the extended attribute, or returns `None` if it is invalid. A valid ACL
     /// has, in this order: the owner, named users, the owning group, named groups, a mask (required
     /// if there are named entries), and others.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let (version, rest) = bytes.split_first_chunk::<4>()?;
-        let (entries, ragged) = rest.as_chunks::<ENTRY_BYTES>();
-        if u32::from_le_bytes(*version) != VERSION || !ragged.is_empty() {
+        if u32::from_le_bytes(*version) != VERSION || !rest.len().is_multiple_of(ENTRY_BYTES) {
             return None;
         }
-        let entries = entries.iter().map(|&[t0, t1, r0, r1, i0, i1, i2, i3]| Entry {
-            tag: u16::from_le_bytes([t0, t1]),
-            rights: u16::from_le_bytes([r0, r1]),
-            id: u32::from_le_bytes([i0, i1, i2, i3]),
-        });
-        Some(Self { entries: entries.collect() }).filter(Self::is_valid)
+        Some(Self { entries: entries(bytes).collect() }).filter(Self::is_valid)
+    }
+
+    /// Returns an ACL that lets only the owner and this user read and write.
+    pub(crate) fn shared_with(user: u32) -> Self {
+        let id = |tag| if tag == USER { user } else { u32::MAX };
+        let entries = [(OWNER, 6), (USER, 6), (OWNING_GROUP, 0), (MASK, 6), (OTHER, 0)];
+        Self { entries: entries.map(|(tag, rights)| Entry { tag, rights, id: id(tag) }).to_vec() }
     }
 
     /// Returns the ACL that is equivalent to `mode`.
@@ -209,6 +220,16 @@ impl Acl {
             && [OWNER, OWNING_GROUP, OTHER].into_iter().all(|tag| count(tag) == 1)
             && (count(MASK) == 1 || count(MASK) == 0 && named == 0)
     }
+}
+
+/// Decodes the entries of an encoded ACL without validating them.
+fn entries(value: &[u8]) -> impl Iterator<Item = Entry> {
+    let (entries, _) = value.get(size_of_val(&VERSION)..).unwrap_or_default().as_chunks();
+    entries.iter().map(|&[t0, t1, r0, r1, i0, i1, i2, i3]| Entry {
+        tag: u16::from_le_bytes([t0, t1]),
+        rights: u16::from_le_bytes([r0, r1]),
+        id: u32::from_le_bytes([i0, i1, i2, i3]),
+    })
 }
 
 /// Returns the bit position of an entry's permissions in a mode, or `None` if the mode does not

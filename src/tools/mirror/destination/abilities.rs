@@ -5,9 +5,10 @@
 //! support. A failing or full disk is an error, and not a missing ability.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, chown};
 use std::time::Duration;
 
@@ -17,9 +18,9 @@ use rustix::fs::{
 
 use super::calls::{is_full, stored, sync, unless_refused};
 use super::home::HOME;
-use super::rights::{ACL, is_acl, sample_acl};
 use crate::env::system::beneath::{Dir, PathError, by_descriptor};
 use crate::env::system::copy::{set_mode, xattr, xattr_names};
+use crate::types::acl::{ACCESS_ACL, Acl, is_acl};
 use crate::wire::admin::any_of;
 
 const SECOND_NS: u64 = 1_000_000_000;
@@ -67,11 +68,13 @@ impl Abilities {
         let file = dir.handle("file")?;
         let path = by_descriptor(&file);
         let own_xattrs = unless_unknown(xattr_names(&path), works)?;
-        let own_xattrs = own_xattrs.map(|all| all.into_iter().filter(|it| !is_acl(it)).collect());
-        let keeps_xattr = |name: &str, value: &[u8]| {
+        let own_xattrs =
+            own_xattrs.map(|all| all.into_iter().filter(|it| !is_acl(it.as_bytes())).collect());
+        let keeps_xattr = |name: &[u8], value: &[u8]| {
             setxattr(&path, name, value, XattrFlags::empty())?;
-            Ok(xattr(&path, name.as_ref())? == value)
+            Ok(xattr(&path, OsStr::from_bytes(name))? == value)
         };
+        let keeps_acl = |user| keeps_xattr(ACCESS_ACL, &Acl::shared_with(user).to_bytes());
         let keeps_owner = |id: u32| {
             chown(&path, Some(id), Some(id + 1))?;
             stored(&file).map(|found| (found.uid(), found.gid()) == (id, id + 1))
@@ -88,10 +91,9 @@ impl Abilities {
             holes: seeks && stored(&file)?.blocks() * 512 < HOLE_BYTES,
             time_step_ns: time_step_ns(&file)?,
             xattrs: own_xattrs.is_some()
-                && keeps_both([b"1", b"2"], |value| keeps_xattr("user.probe", value))?,
+                && keeps_both([b"1", b"2"], |value| keeps_xattr(b"user.probe", value))?,
             modes: keeps_both([0o751, 0o606], keeps_mode)?,
-            acls: own_xattrs.is_some()
-                && keeps_both([1000, 1002], |user| keeps_xattr(ACL, &sample_acl(user)))?,
+            acls: own_xattrs.is_some() && keeps_both([1000, 1002], keeps_acl)?,
             owners: keeps_both([1000, 1002], keeps_owner)?,
             is_privileged: is_privileged(dir)?,
             // Only FAT lacks both kinds of links. A share may hide hard links that it does not

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
@@ -15,11 +16,11 @@ use rustix::fs::{XattrFlags, removexattr, setxattr};
 
 use super::Destination;
 use super::calls::{is_full, stored, unless_refused};
-use super::rights::{self, ACL, is_acl};
 use crate::env::system::beneath::{Dir, PathError, by_descriptor};
 use crate::env::system::copy::{copy_times, set_mode, xattr, xattr_names, xattrs};
 use crate::tools::mirror::original::Original;
 use crate::tools::mirror::report::Loss;
+use crate::types::acl::{ACCESS_ACL, is_acl, without_acl};
 
 /// The attributes of an original.
 struct Wanted {
@@ -35,7 +36,7 @@ impl Wanted {
     }
 
     fn acl(&self) -> Option<&Vec<u8>> {
-        self.xattrs.get(OsStr::new(ACL))
+        self.xattrs.get(OsStr::from_bytes(ACCESS_ACL))
     }
 }
 
@@ -101,9 +102,11 @@ impl Destination<'_> {
             self.narrow(wanted, copy)?;
             let owned = set_owner(copy, was)?;
             let lost = self.set_xattrs(wanted, copy, &owned)?;
-            self.set_mode(copy, self.mode_for(wanted, &owned, !lost.contains(OsStr::new(ACL))))?;
+            let has_acl = !lost.contains(OsStr::from_bytes(ACCESS_ACL));
+            self.set_mode(copy, self.mode_for(wanted, &owned, has_acl))?;
             unless_refused(copy_times(was, copy))?;
-            losses.extend(lost.iter().map(|it| if is_acl(it) { Loss::Acl } else { Loss::Xattrs }));
+            let loss = |it: &OsString| if is_acl(it.as_bytes()) { Loss::Acl } else { Loss::Xattrs };
+            losses.extend(lost.iter().map(loss));
         } else if !wanted.xattrs.is_empty() {
             losses.insert(Loss::Xattrs);
         }
@@ -125,7 +128,8 @@ impl Destination<'_> {
         let changes_users = is.mode() & 0o6077 != 0
             && (can.owners && owner(&is) != owner(&wanted.file)
                 || can.acls
-                    && unless_refused(xattr(&path, ACL.as_ref()))?.as_ref() != wanted.acl());
+                    && unless_refused(xattr(&path, OsStr::from_bytes(ACCESS_ACL)))?.as_ref()
+                        != wanted.acl());
         let allowed = if changes_users { 0 } else { self.mode_for(wanted, &is, can.acls) };
         self.set_mode(copy, is.mode() & (allowed | 0o1700))?;
         // The old owner must not see the new content, nor the new owner the old.
@@ -139,13 +143,13 @@ impl Destination<'_> {
     fn mode_for(&self, wanted: &Wanted, copy: &Metadata, has_acl: bool) -> u32 {
         let (mut mode, has_group) = (wanted.file.mode(), copy.gid() == wanted.file.gid());
         if let Some(acl) = wanted.acl().filter(|_| !has_acl || !has_group) {
-            mode = rights::without_acl(mode, acl);
+            mode = without_acl(mode, acl);
         }
         if !has_group {
-            mode = rights::without_group(mode);
+            mode = without_group(mode);
         }
         if copy.uid() != wanted.file.uid() {
-            mode = rights::without_owner(mode);
+            mode = without_owner(mode);
         }
         mode | self.own_access(copy)
     }
@@ -181,7 +185,7 @@ impl Destination<'_> {
         };
         let (path, mut lost) = (by_descriptor(copy), BTreeSet::new());
         // An ACL would give its entry for the group to the wrong group.
-        let is_safe = |name: &OsStr| name != ACL || is.gid() == wanted.file.gid();
+        let is_safe = |name: &OsStr| name.as_bytes() != ACCESS_ACL || is.gid() == wanted.file.gid();
         let mut extra = unless_refused(xattr_names(&path))?.unwrap_or_default();
         extra.retain(|name| !own.contains(name));
         // XFS lists its ACLs a second time.
@@ -234,4 +238,29 @@ fn set_owner(copy: &File, wanted: &Metadata) -> io::Result<Metadata> {
         unless_refused(chown(&path, None, Some(wanted.gid())))?;
     }
     stored(copy)
+}
+
+/// Narrows the mode of a copy that has another group than its original, because the members of
+/// either group may now count as the group or as others.
+fn without_group(mode: u32) -> u32 {
+    let common = mode & (mode >> 3) & 7;
+    (mode & !0o77 & !libc::S_ISGID) | (common << 3) | common
+}
+
+/// Clears the setuid bit of a copy that has another owner, because it would run as that user.
+fn without_owner(mode: u32) -> u32 {
+    mode & !libc::S_ISUID
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::acl::Acl;
+
+    #[test]
+    fn a_lost_acl_or_group_gives_no_user_more_access() {
+        let acl = Acl::shared_with(5).to_bytes();
+        assert_eq!([0o660, 0o667].map(|mode| without_acl(mode, &acl)), [0o600, 0o606]);
+        assert_eq!([0o640, 0o604, 0o2775].map(without_group), [0o600, 0o600, 0o755]);
+    }
 }

@@ -12,7 +12,7 @@
 //! | [`names`], [`spellings`], [`staging`] | finds, creates, moves and removes names |
 //! | [`residents`] | recognizes other mirrors, servers and nodes |
 //! | [`copies`], [`content`] | compares and writes files |
-//! | [`attributes`], [`rights`] | owners, modes, extended attributes and times |
+//! | [`attributes`] | owners, modes, extended attributes and times |
 //! | [`replaced`], [`room`] | keeps old versions, and deletes them for space |
 //!
 //! Root works here in directories that belong to users, so no path follows a symbolic link or
@@ -28,7 +28,6 @@ mod home;
 mod names;
 mod replaced;
 mod residents;
-mod rights;
 mod room;
 mod spellings;
 mod staging;
