@@ -189,6 +189,11 @@ pub(crate) fn refuse_taken(dir: &NodeDir, disks: &[PathBuf]) -> anyhow::Result<(
                 "{} is on the same {place} as {by}: they share its space, and fail together (is the disk mounted?)",
                 disk.display()
             ));
+        } else if fs::metadata("/")?.dev() == is.dev() {
+            print::note(format_args!(
+                "{} is on the system disk: if you forgot to mount another disk, replace the new server as in \"Replace a disk\" in docs/servers.md",
+                disk.display()
+            ));
         }
         taken.push((disk.display().to_string(), is, pool));
     }

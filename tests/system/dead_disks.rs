@@ -24,6 +24,7 @@ tests![
     a_dead_ssd_is_still_blamed_after_restarts: Waits,
     a_blocked_port_is_reported_until_it_opens: Waits,
     a_dead_boot_disk_is_not_blamed_on_the_data_disk: Waits,
+    a_new_disk_that_was_not_mounted_is_pointed_out,
     the_kernels_serial_number_is_shown,
 ];
 
@@ -150,6 +151,16 @@ fn a_blocked_port_is_reported_until_it_opens() {
     machines.net().heal();
     wait_until_healthy(&machines);
     machines.have_done(1, &["safe-to-stop", "host2"]);
+}
+
+fn a_new_disk_that_was_not_mounted_is_pointed_out() {
+    let mut machines = Machines::new(0);
+    let disk = machines.format_disk("disk", "ext4");
+    machines.init_with(&["--disk", &disk]);
+    let forgotten = shell(machines.scratch(), "mkdir new; printf %s $PWD/new");
+    let said = machines.have_done(1, &["server", "add", "--disk", &forgotten]);
+    let is_on_system_disk = shell(machines.scratch(), "stat -c %m new") == "/\n";
+    assert_eq!(said.contains("is on the system disk"), is_on_system_disk, "{said}");
 }
 
 /// Only NVMe and virtio drives have such a file. On others, any answer passes.
