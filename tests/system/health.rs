@@ -60,6 +60,8 @@ fn of_all_that_ask_for_maintenance_one_gets_it() {
     for answer in refused {
         assert!(text(&answer).contains("could not be read"), "{}", text(&answer));
     }
+    let said = text(&cluster.okapifs(&["status"]));
+    assert!(said.contains("without data loss (servers in maintenance count as absent)"), "{said}");
     let said = text(&cluster.okapifs(&["safe-to-stop", "server-1", "server-2"]));
     assert!(said.starts_with("no: without server-1 and server-2, "), "{said}");
     assert!(said.contains("could not be read"), "{said}");

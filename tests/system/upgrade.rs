@@ -13,7 +13,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success};
+use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success, text};
 use crate::common::files::make_tree;
 use crate::common::load;
 use crate::common::programs::{Rounds, Waits};
@@ -82,6 +82,8 @@ fn behind(cluster: &Cluster) -> usize {
     let waits_for = status["rise"]["waits_for"].as_array().expect("a list");
     let mut names = waits_for.iter().filter_map(Value::as_str);
     assert!(names.all(|name| name.starts_with("monitor-")), "{status}");
+    let said = text(&cluster.okapifs(&["status"]));
+    assert!(said.contains("remove hold_level from its monitor.toml"), "{said}");
     waits_for.len()
 }
 

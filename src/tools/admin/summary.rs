@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::host::text::{print, when};
-use crate::types::{MonitorRole, ServerDuty, ServerState};
+use crate::types::{MonitorRole, Program, ServerDuty, ServerState};
 use crate::wire::admin::{
     BalanceStatus, Outlook, RebuildStatus, ServerStatus, Status, any_of, counted, listed,
 };
@@ -39,7 +39,9 @@ pub(crate) fn spare(
     let data = outlook.map_or(known, |outlook| outlook.domains_to_spare);
     let data = usize::from(data).min(domains.saturating_sub(1));
     if data == 0 {
-        return format!("no {what} can fail now without data loss");
+        let has_maintenance = status.servers.iter().any(|it| it.duty == ServerDuty::Maintenance);
+        let why = if has_maintenance { " (servers in maintenance count as absent)" } else { "" };
+        return format!("no {what} can fail now without data loss{why}");
     }
     // A server can fail without the monitor beside it.
     let (votes, vital) = match what == "server" || machines.len() < 2 {
@@ -105,7 +107,15 @@ pub(crate) fn history(outlook: &Outlook) -> Option<String> {
 /// Names the members whose upgrade the next compatibility level waits for.
 pub(crate) fn rise(status: &Status) -> Option<String> {
     let rise = status.rise.as_ref()?;
-    Some(format!("level {} waits for an upgrade of: {}", rise.to, rise.waits_for.join(", ")))
+    let (ours, members) = (Program::this(), rise.waits_for.join(", "));
+    let is_held = |it: &Program| it.release == ours.release && it.level < ours.level;
+    let advice = match status.monitors.iter().any(|monitor| is_held(&monitor.program)) {
+        true => {
+            "; if a monitor is already upgraded, remove hold_level from its monitor.toml and restart it"
+        }
+        false => "",
+    };
+    Some(format!("level {} waits for an upgrade of: {members}{advice}", rise.to))
 }
 
 /// Describes absent servers, fast servers and background work, one line each.

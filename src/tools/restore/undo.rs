@@ -84,7 +84,7 @@ impl Undo {
         });
         by_history.or_else(|| {
             self.has_snapshot.then(|| format!(
-                "to undo this, roll back with --snapshot {name}; when you are satisfied, free its space with `okapifs snapshot delete {name} VOLUME`"
+                "to undo this, roll back with --snapshot {name}; when you are satisfied, free its space with `okapifs snapshot delete {name} DIR`, where DIR is the mountpoint or the directory of the volume"
             ))
         })
     }
