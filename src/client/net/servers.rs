@@ -38,6 +38,9 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const PUT_TIMEOUT: Duration = Duration::from_secs(30);
 const GET_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// A call may take this many times its timeout while its connection keeps carrying data. On a slow
+/// link, it may only be queued behind other calls.
+const BUSY_TIMEOUT_FACTOR: u32 = 12;
 
 pub(crate) struct ServerLinks {
     credentials: Credentials,
@@ -164,7 +167,11 @@ impl Call {
         header: Vec<u8>,
         payload: Vec<Bytes>,
     ) -> Result<(Response, Bytes), ShardError> {
-        let answer = open.connection.call(header, payload, self.timeout).await;
+        let answer = tokio::select! {
+            biased;
+            answer = open.connection.call(header, payload, self.timeout * BUSY_TIMEOUT_FACTOR) => answer,
+            () = when_idle_for(self.timeout, &open.connection) => Err(CallError::Timeout),
+        };
         let (header, payload) = answer.map_err(|error| match error {
             CallError::Timeout => ShardError::Silent,
             CallError::Closed => ShardError::Unreachable,
@@ -179,6 +186,17 @@ impl Call {
                 Err(ShardError::Unreachable)
             }
         }
+    }
+}
+
+/// Resolves when the connection's payloads have not advanced for `time`, counted from now at the
+/// earliest.
+async fn when_idle_for(time: Duration, connection: &Connection) {
+    let mut since = Some(Instant::now());
+    while let Some(at) = since.filter(|at| at.elapsed() < time) {
+        tokio::time::sleep_until(at + time).await;
+        let Progress { received, sent } = connection.progress();
+        since = received.max(sent);
     }
 }
 
@@ -269,9 +287,14 @@ impl Shards for ServerLinks {
 
     fn progress(&self, server: ServerId) -> Progress {
         let server = self.servers.lock().get(&server).map(Arc::clone);
-        let kept = server.iter().flat_map(|server| &server.connections);
-        let all = kept.filter_map(|kept| Some(kept.lock().as_ref()?.connection.progress()));
-        all.fold(Progress::default(), |one, other| Progress {
+        let Some(server) = server else { return Progress::default() };
+        let open = server.connections.each_ref().map(|kept| kept.lock().clone());
+        // A socket's buffer can hold seconds of a slow link's data, so the kernel is asked too.
+        // Small requests do not count, because the machine of a hung server acknowledges them.
+        let puts = open[Traffic::LargePut as usize].as_ref();
+        let sent = puts.and_then(|open| open.connection.last_delivery());
+        let all = open.iter().flatten().map(|open| open.connection.progress());
+        all.fold(Progress { received: None, sent }, |one, other| Progress {
             received: one.received.max(other.received),
             sent: one.sent.max(other.sent),
         })

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,7 +12,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
-use tokio::io::BufReader;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_rustls::{TlsConnector, TlsStream};
@@ -45,6 +45,8 @@ struct Inner {
 struct Agreed {
     /// The holder of the other end's certificate. A guest does not record it.
     peer: Option<Peer>,
+    /// The TCP socket of a member's connection. The link owns it.
+    socket: Option<RawFd>,
     level: u32,
     incarnation: Incarnation,
 }
@@ -187,6 +189,12 @@ impl Connection {
         *self.0.link.progress.lock()
     }
 
+    /// Returns when TCP last delivered data to the other machine.
+    pub(crate) fn last_delivery(&self) -> Option<Instant> {
+        let socket = self.0.agreed.socket?;
+        self.0.link.if_open(|| socket::last_delivery(socket))?
+    }
+
     /// Returns true if both are clones of the same connection.
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -261,17 +269,13 @@ async fn greet(
                 }
             }
         }
-        let mut tls =
-            connector.connect(name, dial(target, address).await?).await.map_err(failed)?;
+        let (stream, socket) = socket::connect(address).await.map_err(failed)?;
+        let mut tls = connector.connect(name, buffered(stream)).await.map_err(failed)?;
         let agreed = say_hello(target, &mut tls, hello()).await?;
-        let agreed = Agreed { peer: peer_of(tls.get_ref().1), ..agreed };
+        let agreed = Agreed { peer: peer_of(tls.get_ref().1), socket, ..agreed };
         Ok((encrypted(tls.into()), agreed))
     })
     .await
-}
-
-async fn dial(target: Target<'_>, address: SocketAddr) -> Result<BufReader<Stream>, ConnectError> {
-    socket::connect(address).await.map(buffered).map_err(|error| target.failed(&error))
 }
 
 /// Like `greet`, for a guest that has only an invitation.
@@ -281,7 +285,8 @@ async fn greet_invited(
 ) -> Result<(Stream, Agreed, SocketAddr), ConnectError> {
     let connector = &TlsConnector::from(invited.client_config());
     greet_first(target, |address| async move {
-        let tls = connector.connect(invited.server_name(), dial(target, address).await?).await;
+        let (stream, _) = socket::connect(address).await.map_err(|error| target.failed(&error))?;
+        let tls = connector.connect(invited.server_name(), buffered(stream)).await;
         let mut stream = TlsStream::Client(tls.map_err(|error| target.failed(&error))?);
         let (_, session) = stream.get_ref();
         let cluster = invited
@@ -360,7 +365,9 @@ async fn first_success<T>(
 fn accepted(target: Target<'_>, hello: &Hello, welcome: Welcome) -> Result<Agreed, ConnectError> {
     let address = target.address.to_owned();
     match welcome {
-        Welcome::Accepted { level, incarnation } => Ok(Agreed { peer: None, level, incarnation }),
+        Welcome::Accepted { level, incarnation } => {
+            Ok(Agreed { peer: None, socket: None, level, incarnation })
+        }
         Welcome::OtherLevels { ours } => {
             Err(ConnectError::OtherLevels { address, ours: hello.levels, theirs: ours })
         }

@@ -220,6 +220,11 @@ impl Link {
         *self.closed.borrow()
     }
 
+    /// Runs `work` unless the connection is closed, and keeps its socket open meanwhile.
+    pub(super) fn if_open<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        self.io.lock().as_ref().map(|_| work())
+    }
+
     async fn run_pump(self: Arc<Self>) {
         loop {
             tokio::select! {

@@ -1,11 +1,13 @@
-//! Opens TCP connections, and sets the options of their sockets.
+//! Opens TCP connections, sets the options of their sockets, and reads their state.
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use super::link::Stream;
 use crate::env::simulated;
@@ -23,9 +25,26 @@ pub(super) async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(tokio::net::lookup_host(address).await?.collect())
 }
 
-pub(super) async fn connect(address: SocketAddr) -> io::Result<Stream> {
-    simulated!(process => Ok(Box::new(crate::env::sim::net::connect(&process, address).await?)));
-    configured(TcpStream::connect(address).await?)
+/// Returns a new connection with its descriptor. A simulated connection has none.
+pub(super) async fn connect(address: SocketAddr) -> io::Result<(Stream, Option<RawFd>)> {
+    simulated!(process => Ok((Box::new(crate::env::sim::net::connect(&process, address).await?), None)));
+    let stream = TcpStream::connect(address).await?;
+    let socket = stream.as_raw_fd();
+    Ok((configured(stream)?, Some(socket)))
+}
+
+/// Returns the last time at which the kernel was still both sending data and receiving
+/// acknowledgements. Either alone proves nothing: data is sent again to a dead machine, and the
+/// machine of a hung process answers probes.
+pub(super) fn last_delivery(socket: RawFd) -> Option<Instant> {
+    // SAFETY: The structure contains only integers.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let (buffer, mut length) = ((&raw mut info).cast(), size_of_val(&info) as libc::socklen_t);
+    // SAFETY: The kernel writes at most `length` bytes to the buffer, which has that size.
+    let result =
+        unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, buffer, &mut length) };
+    let age = Duration::from_millis(info.tcpi_last_data_sent.max(info.tcpi_last_ack_recv).into());
+    Instant::now().checked_sub(age).filter(|_| result == 0)
 }
 
 /// Configures a socket to send small messages at once, and to detect a dead host within ten
@@ -41,8 +60,30 @@ pub(super) fn configured(stream: TcpStream) -> io::Result<Stream> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read, Write};
+
     use super::*;
     use crate::env::sim::run::simulate;
+
+    #[test]
+    fn data_in_the_send_buffer_counts_as_delivered_only_while_the_peer_reads() {
+        const PAUSE: Duration = Duration::from_millis(500);
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut sender = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut receiver, _) = listener.accept().unwrap();
+        sender.set_nonblocking(true).unwrap();
+        let chunk = vec![0; 1 << 20];
+        let written: usize = std::iter::from_fn(|| sender.write(&chunk).ok()).sum();
+
+        let (socket, began) = (sender.as_raw_fd(), Instant::now());
+        while last_delivery(socket).unwrap().elapsed() < PAUSE {
+            assert!(began.elapsed() < Duration::from_secs(30), "a hung peer seems to get data");
+            std::thread::sleep(PAUSE / 10);
+        }
+        let stalled_at = last_delivery(socket).unwrap();
+        receiver.read_exact(&mut vec![0; written]).unwrap();
+        assert!(last_delivery(socket).unwrap() > stalled_at + PAUSE / 2);
+    }
 
     #[test]
     fn a_simulation_never_asks_the_real_resolver() {

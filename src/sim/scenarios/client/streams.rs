@@ -54,12 +54,14 @@ stories! { a_full_link_is_not_taken_for_a_hung_server:
     a_long_queue_does_not_fail_a_handshake,
     a_large_read_overtakes_a_copy,
     slow_concurrent_reads_are_not_hedged,
+    queued_reads_do_not_time_out_while_data_arrives,
 }
 
 stories! { some_writes_never_wait_for_the_backlog:
     mapped_pages_and_recalled_files_do_not_wait,
     a_backlog_of_mapped_pages_blocks_no_other_writer,
     a_volume_with_too_few_servers_buffers_writes,
+    a_waiting_write_does_not_delay_an_upgrade,
 }
 
 /// The link of the client's machine.
@@ -336,4 +338,21 @@ async fn a_volume_with_too_few_servers_buffers_writes(client: &Client<'_>) {
     Fault::new(Kind::Pause, &SERVERS[1..]).during(client.cluster, writes).await;
     client.close(ino, handle).await;
     client.other().check(ino, &data).await;
+}
+
+async fn a_waiting_write_does_not_delay_an_upgrade(client: &Client<'_>) {
+    Link::plug(10, 1);
+    let [(_, copy), (_, first), (_, second)] =
+        [client.create().await, client.create().await, client.create().await];
+    let (data, patience) = (content(300_000), Duration::from_millis(20));
+    client.write(copy, 0, &content(4 << 20)).await;
+    let mut write = Box::pin(client.write(first, 0, &data));
+    waits(&mut write).await;
+    let pause = std::future::pending::<std::io::Result<()>>();
+    select! {
+        () = write => {}
+        _ = client.fs.pause_and_freeze(pause, patience, patience) => panic!("the write still waits"),
+    }
+    // The limit applies again after an attempt that was given up.
+    waits(client.write(second, 0, &data)).await;
 }
