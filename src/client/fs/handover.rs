@@ -123,6 +123,7 @@ impl Fs {
         freeze_timeout: Duration,
     ) -> io::Result<Option<(Paused, Frozen<'_>, Dump)>> {
         let attempt = async {
+            let _lifted = self.flusher.lift_throttle();
             let Ok(paused) = timeout(pause_timeout, pause).await else { return Ok(None) };
             let paused = paused?;
             let frozen = timeout(freeze_timeout, self.freeze()).await.ok();

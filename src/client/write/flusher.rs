@@ -21,8 +21,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
+use tokio::sync::{Notify, watch};
 
 use super::core::backlog::Backlog;
 use super::core::budget::Budgets;
@@ -55,6 +55,8 @@ pub(crate) struct Flusher {
     pub(super) replays: AtomicU64,
     pub(super) has_lost_writes: AtomicBool,
     pub(super) freed: Notify,
+    /// See [`Self::lift_throttle`].
+    pub(super) is_throttle_lifted: watch::Sender<bool>,
     pub(crate) budgets: Arc<Mutex<Budgets, { rank::BUDGETS }>>,
     /// Allows one reservation request at a time, because each request states the total.
     pub(super) reserving: tokio::sync::Mutex<()>,
@@ -116,6 +118,7 @@ impl Flusher {
             replays: AtomicU64::new(0),
             has_lost_writes: AtomicBool::new(false),
             freed: Notify::new(),
+            is_throttle_lifted: watch::Sender::new(false),
             budgets: Arc::default(),
             reserving: tokio::sync::Mutex::default(),
             clean_files,

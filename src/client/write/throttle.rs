@@ -1,13 +1,14 @@
 //! Makes writers wait in order while their volume's [backlog](super::core::backlog) is full.
 //!
 //! A waiting write holds its file's `order` lock and grant, so that no later change overtakes it
-//! if its program is killed. It therefore stops waiting when a recall or a reconnect needs the
-//! file.
+//! if its program is killed. It therefore stops waiting when a recall, a reconnect or an upgrade
+//! needs the file.
 
 use std::ops::Range;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 use super::flusher::Flusher;
 use crate::client::file::{File, FileState};
@@ -16,7 +17,23 @@ use crate::env::{sometimes, wait};
 /// How often a waiting writer checks the conditions that send it no signal.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// While this guard lives, no write waits for the backlog.
+pub(crate) struct LiftedThrottle<'a>(&'a watch::Sender<bool>);
+
+impl Drop for LiftedThrottle<'_> {
+    fn drop(&mut self) {
+        self.0.send_replace(false);
+    }
+}
+
 impl Flusher {
+    /// Lets the waiting writes finish at once, because an upgrade needs a moment in which no call
+    /// runs. The backlog hardly grows, because the mount accepts no further calls meanwhile.
+    pub(crate) fn lift_throttle(&self) -> LiftedThrottle<'_> {
+        self.is_throttle_lifted.send_replace(true);
+        LiftedThrottle(&self.is_throttle_lifted)
+    }
+
     /// Returns true if a write need not wait, and sets the size of the runs that it may begin.
     pub(crate) fn passes_throttle(&self, state: &mut FileState, range: &Range<u64>) -> bool {
         let bytes = range.end - range.start;
@@ -51,8 +68,13 @@ impl Flusher {
                     return lane.backlog.lock().exempt(range.end - range.start);
                 }
                 sometimes!("a write waits for the backlog");
-                let recalled = file.when(|state| is_recalled(state).then_some(()));
-                timeout(POLL_INTERVAL, recalled).await.ok();
+                let mut is_lifted = self.is_throttle_lifted.subscribe();
+                tokio::select! {
+                    biased;
+                    () = file.when(|state| is_recalled(state).then_some(())) => {}
+                    _ = is_lifted.wait_for(|is_lifted| *is_lifted) => {}
+                    () = sleep(POLL_INTERVAL) => {}
+                }
             }
         };
         tokio::select! {
@@ -65,10 +87,11 @@ impl Flusher {
         }
     }
 
-    /// Returns true if a recall, a reconnect or the attachment to a new leader may be waiting for a
-    /// write to this file.
+    /// Returns true if a recall, a reconnect, an upgrade or the attachment to a new leader may be
+    /// waiting for a write to this file.
     fn is_awaited(&self, file: &File) -> bool {
         !self.session.is_working()
+            || *self.is_throttle_lifted.borrow()
             || self.session.leases.is_clearing()
             || is_recalled(&file.state.lock())
     }

@@ -71,7 +71,7 @@ pub(super) async fn prepare<'a>(
         come_to_rest(mount, fs).await
     };
     let (paused, frozen, dump) = timeout(REST_TIMEOUT, resting).await.context(
-        "the mount's changes could not all be saved: upgrade it again when `okapifs status` reports no problem",
+        "the mount's changes could not all be saved: upgrade it again when `okapifs status` reports no problem and no large copy is running",
     )??;
     let exchange = async {
         channel.send_with(dump, fs.journal().descriptor()).await?;

@@ -298,6 +298,15 @@ async fn slow_concurrent_reads_are_not_hedged(client: &Client<'_>) {
     link.assert_sent_once(INCOMING, 12 * MIB);
 }
 
+async fn queued_reads_do_not_time_out_while_data_arrives(client: &Client<'_>) {
+    Link::plug(1000, 1);
+    let data = content(6 << 20);
+    let handle = client.open(client.other().closed(&data).await).await;
+    Link::plug(1, 1);
+    let parts = join_all((0..6).map(|at| client.read(handle, at * MIB, 1 << 20))).await;
+    assert!(parts.concat() == data);
+}
+
 async fn mapped_pages_and_recalled_files_do_not_wait(client: &Client<'_>) {
     let link = Link::plug(10, 1);
     let [(_, copy), (_, mapped), (ino, handle)] =
