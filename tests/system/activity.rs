@@ -11,7 +11,7 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 
-use crate::common::cluster::{Cluster, OKAPIFS, send, text};
+use crate::common::cluster::{Cluster, OKAPIFS, parse_json, send, text};
 use crate::common::daemons::{Mount, need_resend};
 use crate::common::mounts::{messages, shell, two_mounts};
 use crate::common::runner::tests;
@@ -99,8 +99,12 @@ fn who_names_the_holder_and_the_waiter_even_if_a_mount_is_stopped() {
     shows(&cluster, &["who"], &[", ended)", "/left"]);
     assert!(!shows(&cluster, &["who", &a.to_string_lossy()], &all).contains("/left"));
     shows(&cluster, &["who", &cluster.mnt().to_string_lossy()], &[&holding, "/left"]);
-    let listed = shows(&cluster, &["who", "--json"], &["read-lock", "/v/"]);
-    let first = &serde_json::from_str::<Value>(&listed).expect("JSON")["rows"][0];
+    let listed = wait_until("the JSON shows the read lock", PATIENCE, || {
+        let listed = parse_json(&cluster.okapifs(&["who", "--json"]));
+        let text = listed.to_string();
+        if text.contains("read-lock") && text.contains("/v/") { Ok(listed) } else { Err(text) }
+    });
+    let first = &listed["rows"][0];
     assert_eq!((&first["kind"], &first["path"]), (&json!("wait"), &json!(format!("/v/{ODD}"))));
     shows(&cluster, &["who", &format!("{link}s")], &["does not exist"]);
     shows(&cluster, &["who", "/"], &["not on an OkapiFS mount"]);

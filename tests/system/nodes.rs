@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::cluster::{OKAPIFS, success, text};
+use crate::common::cluster::{OKAPIFS, parse_json, success, text};
 use crate::common::files::Random;
 use crate::common::nodes::{Machines, SLOW};
 use crate::common::runner::tests;
@@ -212,9 +212,8 @@ fn four_machines() -> Machines {
 }
 
 fn listed(machines: &Machines, name: &str) -> Option<Value> {
-    let list = machines.have_done(1, &["machine", "list", "--json"]);
-    let list: Vec<Value> = serde_json::from_str(&list).expect("JSON");
-    list.into_iter().find(|machine| machine["name"] == name)
+    let list = parse_json(&machines.output(1, &["machine", "list", "--json"]));
+    list.as_array().expect("a list").iter().find(|machine| machine["name"] == name).cloned()
 }
 
 fn a_machine_is_removed_in_one_step() {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rustix::fs::{XattrFlags, setxattr};
 
-use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, parse_json, send, success, text};
 use crate::common::files::{Random, assert_same, copy, files_below, make_tree};
 use crate::common::runner::{long, tests};
 use crate::common::tools::need;
@@ -217,8 +217,7 @@ fn data_kept_only_by_a_snapshot_is_freed_with_it() {
     assert_eq!(fs::read(mnt.join(".snapshot/full/file")).expect("read"), content);
     assert!(used_bytes(&cluster) > 24 << 20);
 
-    let listed = text(&cluster.okapifs(&["snapshot", "list", "--json"]));
-    let listed: serde_json::Value = serde_json::from_str(&listed).expect("JSON");
+    let listed = parse_json(&cluster.okapifs(&["snapshot", "list", "--json"]));
     assert_eq!((&listed[0]["volume"], &listed[0]["name"]), (&"/".into(), &"full".into()));
 
     // A copy out of it shares what is there.

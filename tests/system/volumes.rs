@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, parse_json, send, success, text};
 use crate::common::files::Random;
 use crate::common::mounts::shell;
 use crate::common::runner::tests;
@@ -48,8 +48,7 @@ fn set(path: &Path, options: &[&str]) {
 }
 
 fn listed(cluster: &Cluster, path: &str) -> Value {
-    let output = cluster.okapifs(&["volume", "list", "--json"]);
-    let volumes: Value = serde_json::from_str(&text(&output)).expect("JSON");
+    let volumes = parse_json(&cluster.okapifs(&["volume", "list", "--json"]));
     let volumes = volumes.as_array().expect("a list");
     volumes.iter().find(|volume| volume["path"] == path).cloned().unwrap_or(Value::Null)
 }

@@ -397,9 +397,7 @@ impl Cluster {
 
     /// Returns the parsed output of `okapifs status --json`.
     pub(crate) fn status(&self) -> Value {
-        let output = self.okapifs(&["status", "--json"]);
-        assert!(output.status.success(), "status: {}", text(&output));
-        serde_json::from_slice(&output.stdout).expect("status prints JSON")
+        parse_json(&self.okapifs(&["status", "--json"]))
     }
 
     /// Returns the output of `okapifs events`.
@@ -646,6 +644,14 @@ pub(crate) fn success(command: &mut Command) -> String {
 pub(crate) fn text(output: &Output) -> String {
     let both = [output.stdout.as_slice(), output.stderr.as_slice()].concat();
     String::from_utf8_lossy(&both).into_owned()
+}
+
+/// Asserts that a command succeeded, and parses its standard output. Do not parse [`text`] instead,
+/// because any command may print a warning, for example about a slow monitor.
+pub(crate) fn parse_json(output: &Output) -> Value {
+    assert!(output.status.success(), "{}", text(output));
+    serde_json::from_slice(&output.stdout)
+        .unwrap_or_else(|error| panic!("{error}: {}", text(output)))
 }
 
 /// Returns true once SIGSTOP has stopped the process.

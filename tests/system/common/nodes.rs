@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::{Child, Command, Output};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -259,16 +259,19 @@ impl Machines {
 
     /// `okapifs status --json` on a machine.
     pub(crate) fn status(&self, number: usize) -> Option<Value> {
-        let mut command = self.okapifs(number);
-        command.args(["status", "--json", "--cluster"]).arg(self.home(number));
-        serde_json::from_slice(&command.output().expect("the program can be run").stdout).ok()
+        serde_json::from_slice(&self.output(number, &["status", "--json"]).stdout).ok()
     }
 
-    /// Runs a command on a machine, without a terminal. Returns its success and its output.
+    /// Runs a command on a machine, without a terminal.
+    pub(crate) fn output(&self, number: usize, words: &[&str]) -> Output {
+        let mut command = self.okapifs(number);
+        command.args(words).arg("--cluster").arg(self.home(number));
+        command.output().expect("the program can be run")
+    }
+
+    /// Like [`Self::output`], but returns the command's success and all that it printed.
     pub(crate) fn run(&self, number: usize, words: &[&str]) -> (bool, String) {
-        let output =
-            self.okapifs(number).args(words).arg("--cluster").arg(self.home(number)).output();
-        let output = output.expect("the program can be run");
+        let output = self.output(number, words);
         (output.status.success(), text(&output))
     }
 
