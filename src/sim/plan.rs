@@ -23,8 +23,8 @@ use super::space::SmallDisks;
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::env::sim::marks::{
-    BORROWS_LOCKS, DATA_REPLAYED, KEEPS_LOCKS, LOSES_LOCKS, MARKS, MOVES_DOWN, OLD_REPLIES, PLACED,
-    REBUILT, RECONNECTS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
+    BORROWS_LOCKS, BUFFERED, DATA_REPLAYED, KEEPS_LOCKS, LOSES_LOCKS, MARKS, MOVES_DOWN,
+    OLD_REPLIES, PLACED, REBUILT, RECONNECTS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
 };
 use crate::env::sim::net::Flaw;
 
@@ -137,6 +137,9 @@ impl Plan {
             } else if day == 7 {
                 weather.redirect(&mut faults, marks);
             }
+        }
+        if may_stall && programs.iter().any(Spec::has_byte_quota) {
+            faults.push(weather.absence_while_a_quota_fills());
         }
         if may_stall && programs.iter().any(Spec::takes_locks) {
             faults.extend(weather.setbacks(&faults));
@@ -499,6 +502,13 @@ impl Weather<'_> {
             Timed { at_ms, mark, lasts_ms, fault: Fault::new(kind, &[machine]) }
         };
         (0..=random.below(3)).map(ambush).collect()
+    }
+
+    /// A mount with unsaved data is cut off before a volume is full. It stays away until the other
+    /// mounts have used up the space that it had reserved, so that its replay is refused.
+    fn absence_while_a_quota_fills(&self) -> Timed {
+        let (at_ms, mark) = (self.random.below(2000), Some(BUFFERED.to_owned()));
+        Timed { at_ms, mark, lasts_ms: 40_000, fault: Fault::new(Kind::Cut, &[MARKED]) }
     }
 
     /// An election, a crash or a second outage interrupts the reconnects after these faults.

@@ -29,19 +29,14 @@ pub(crate) const LOSES_LOCKS: &str = "a mount loses its locks";
 pub(crate) const DATA_REPLAYED: &str = "data is replayed";
 pub(crate) const DATA_PARKED: &str = "data is parked";
 pub(crate) const NAME_LOST: &str = "a name is lost";
+pub(crate) const BUFFERED: &str = "a write is buffered";
 pub(crate) const PLACED: &str = "a stripe is placed";
 pub(crate) const SENT: &str = "a change is sent";
 pub(crate) const CHAINED: &str = "a chain is sent";
 
 /// The marks at which a mount has changes that the monitors have not stored yet.
-pub(crate) const UNSAVED: &[&str] = &[
-    "a write is buffered",
-    PLACED,
-    "a rename is deferred",
-    "deferred operations are sent",
-    CHAINED,
-    SENT,
-];
+pub(crate) const UNSAVED: &[&str] =
+    &[BUFFERED, PLACED, "a rename is deferred", "deferred operations are sent", CHAINED, SENT];
 
 /// The marks at which a mount requests, uses and returns a lock delegation.
 pub(crate) const LOCK_DELEGATION: &[&str] = &[

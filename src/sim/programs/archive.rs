@@ -164,7 +164,9 @@ impl<'a> Archive<'a> {
             match &file.unsaved_on {
                 Some(writer) if writer.process.pid != mount.process.pid => {}
                 Some(_) if self.verify(mount, number).await == Some(false) => {
-                    must_be_parked(&self.history, file.ino, &file.content());
+                    let read = self.read(mount, number).await.1.and_then(Result::ok);
+                    let found = read.map_or(Vec::new(), |Content(bytes)| bytes);
+                    must_be_parked(&self.history, file.ino, &file.content(), found);
                     self.files.borrow_mut().remove(&number);
                 }
                 _ => _ = self.verify(mount, number).await,

@@ -151,6 +151,10 @@ impl Spec {
         }
     }
 
+    pub(super) fn has_byte_quota(&self) -> bool {
+        self.volume.is_some_and(|volume| volume.quota_bytes.is_some())
+    }
+
     /// These programs are also the only ones that can avoid conflicts.
     pub(super) fn takes_locks(&self) -> bool {
         match &self.work {
@@ -260,7 +264,7 @@ impl<'a> Program<'a> {
             }
             Work::Tree { steps } => Self::Tree(tree::Tree::new(history, random, dir, steps)),
             Work::Archive { steps } => {
-                let has_quota = spec.volume.is_some_and(|volume| volume.quota_bytes.is_some());
+                let has_quota = spec.has_byte_quota();
                 Self::Archive(archive::Archive::new(history, random, dir, has_quota, steps))
             }
             Work::Unpack { steps } => {
@@ -360,10 +364,22 @@ pub(super) fn content(write: u64, range: std::ops::Range<usize>) -> Bytes {
     }
 }
 
-/// Fails the run unless a mount has parked this content of a file.
-fn must_be_parked(history: &History<'_>, ino: Ino, content: &[u8]) {
-    let path = history.cluster.dir.run().join(format!("parked/inode-{ino}-0"));
-    if !std::fs::read(&path).is_ok_and(|parked| parked.starts_with(content)) {
+/// Fails the run unless a mount has parked the parts of this content that the file lacks. The mount
+/// parks each refused stripe separately.
+fn must_be_parked(history: &History<'_>, ino: Ino, content: &[u8], mut found: Vec<u8>) {
+    found.resize(content.len(), 0);
+    for number in 0.. {
+        let path = history.cluster.dir.run().join(format!("parked/inode-{ino}-{number}"));
+        let Ok(ranges) = std::fs::read_to_string(path.with_extension("ranges")) else { break };
+        let parked = std::fs::read(&path).expect("the ranges belong to a parked file");
+        for line in ranges.lines() {
+            let (offset, length) = line.split_once(' ').expect("a line has two numbers");
+            let [offset, length]: [usize; 2] = [offset, length].map(|it| it.parse().unwrap());
+            let range = offset..content.len().min(offset + length);
+            found[range.clone()].copy_from_slice(&parked[range]);
+        }
+    }
+    if found != content {
         let why = format_args!("the data of inode {ino} is neither in its file nor parked");
         history.fail(Checker::Content, history.now(), why);
     }

@@ -46,7 +46,7 @@ impl Unpack<'_> {
         }
         for (&file, &ino) in burst.inodes.iter().filter(|_| !burst.writer.process.is_dead()) {
             if burst.last().has_file(file) && !whole.contains(&file) {
-                must_be_parked(&self.history, ino, &content_of(file));
+                must_be_parked(&self.history, ino, &content_of(file), Vec::new());
             }
         }
         let burst = &mut self.bursts.borrow_mut()[at];
