@@ -1,6 +1,7 @@
 //! Disks that a test can fill up, make unwritable, or switch off.
 
 use std::fs;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -87,6 +88,11 @@ pub(crate) fn remount(disk: &str) {
     // The kernel frees the loop device and its image when their last user is gone.
     let _user = fs::File::open(device.trim()).expect("opened");
     unmount(disk);
+    // A mount namespace that another test has created keeps the old filesystem alive, and `mount`
+    // would reuse it. Until then, the device cannot be opened exclusively.
+    wait_until("no mount namespace has the disk", SLOW, || {
+        fs::File::options().read(true).custom_flags(libc::O_EXCL).open(device.trim()).map(drop)
+    });
     success(Command::new("mount").args([device.trim(), disk]));
 }
 

@@ -61,6 +61,8 @@ pub(super) fn snapshots_and_clones_stay_in_their_namespace() {
     let k8s = with_snapshots();
     let site = &k8s.0;
     site.follow("kubernetes-snapshots");
+    // Kubernetes refuses new snapshots until it has counted the old ones for the manual's quota.
+    site.eventually(1, "kubectl get quota snapshots -o jsonpath={.status.used} | grep count");
     k8s.start(&pod("backup", 2, "photos-monday", IDLE));
     k8s.exec("backup", "grep hello /data/greetings; ! touch /data/new");
 
