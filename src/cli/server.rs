@@ -304,16 +304,17 @@ fn remove(Remove { name, consent }: &Remove, cluster: Option<&str>) -> anyhow::R
         let servers = || fleet.status.servers.iter().filter(|one| chosen.get().contains(&one.name));
         let each = Vec::from_iter(servers().map(|one| format!("{} at {}", one.name, one.address)));
         consent.obtain(&format!("remove {}", listed(&each)), &chosen)?;
-        for ServerStatus { name, address, dir, state, .. } in servers() {
+        for ServerStatus { name, address, dir, state, shards_left, .. } in servers() {
             let removed = admin.have_done(&Request::RemoveServer { name: name.clone() }).await;
-            if removed.is_err() && *state != ServerState::Up {
+            let is_being_rebuilt = shards_left.is_some() && fleet.status.stripes.unreadable == 0;
+            if removed.is_err() && *state != ServerState::Up && !is_being_rebuilt {
                 print::note(format_args!(
                     "{name} is down. Before you remove any file, see `okapifs status`: its disk may be intact. `okapifs server add --disk DIR` brings back a disk that has moved, or adds a new one on which the data is rebuilt"
                 ));
             }
             removed?;
             print::line(format_args!(
-                "{name} at {address} is gone for good; next: remove its directory {dir} if it still exists (for a link to a working disk, also its target)"
+                "{name} at {address} is gone for good; next: remove its directory {dir} if it still exists (for a link to a working disk, also its target). If `okapifs status` on its machine still lists it as a unit, restart the agent there"
             ));
         }
         Ok(())

@@ -110,15 +110,22 @@ fn show_units(units: &[UnitStatus], long: bool) {
     }
     let mut rows = vec![tables::row(["UNIT OF THIS NODE", "STATE", "START", "PID", "TROUBLE"])];
     rows.extend(units.iter().map(|unit| {
-        let trouble = match unit.failures {
-            0 => unit.trouble.clone(),
-            failures => format!("failures in 10 minutes: {failures}; {}", unit.trouble),
-        };
-        let state = unit_state(unit.state).to_owned();
+        let (state, trouble) = (unit_state(unit.state).to_owned(), trouble(unit));
         vec![unit.name.clone(), state, unit.start.to_string(), tables::pid(unit.pid), trouble]
     }));
     print::line("");
     print::table(&rows);
+}
+
+fn trouble(UnitStatus { state, failures, trouble, .. }: &UnitStatus) -> String {
+    match (failures, state) {
+        (0, _) => trouble.clone(),
+        // The advice in the last failure's reason no longer applies.
+        (_, UnitState::Up) => {
+            format!("it runs again; failures in 10 minutes: {failures}; earlier: {trouble}")
+        }
+        _ => format!("failures in 10 minutes: {failures}; {trouble}"),
+    }
 }
 
 fn show(Report { fleet, outlook, unequal, .. }: &Report, spare: &str, long: bool) {
@@ -134,6 +141,9 @@ fn show(Report { fleet, outlook, unequal, .. }: &Report, spare: &str, long: bool
     ));
     for reason in &status.reasons {
         print::line(format_args!("  {reason}"));
+    }
+    if status.reasons.iter().any(|reason| reason.contains(" MOUNT/")) {
+        print::line("  (replace MOUNT with a mountpoint of the whole filesystem)");
     }
     if let Some(rise) = summary::rise(status) {
         print::line(format_args!("  {rise}"));
@@ -181,6 +191,7 @@ fn chosen(rows: Vec<Vec<String>>, columns: &[&str], long: bool) -> Vec<Vec<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::ServerState;
 
     fn status(health: Health, reasons: &[&str]) -> Status {
         let json = serde_json::json!({
@@ -216,6 +227,13 @@ mod tests {
         let both = "OKAPIFS CRITICAL: a (and 1 more, see okapifs status)".to_owned();
         assert_eq!(check(Health::Error, &["a", "b"]), (2, both));
         assert_eq!(checked(Err(anyhow!("no\nway"))), (3, "OKAPIFS UNKNOWN: no way".to_owned()));
+    }
+
+    #[test]
+    fn a_server_that_is_down_shows_no_old_pid_and_does_not_look_empty() {
+        let mut status = status(Health::Warn, &[]);
+        (status.servers[0].state, status.servers[0].used_bytes) = (ServerState::Down, 0);
+        assert_eq!(chosen(tables::servers(&status), &["USED", "PID"], false)[1], ["-", "-"]);
     }
 
     #[test]

@@ -390,6 +390,7 @@ impl Supervisor {
         }
         if orderly {
             log::info!("{} has ended, as it was asked to", unit.name);
+            self.troubles.insert(unit.clone(), "it was asked to stop".to_owned());
             return;
         }
         let status = status.map(|status| format!(" ({status})")).unwrap_or_default();

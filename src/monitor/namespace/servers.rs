@@ -187,7 +187,7 @@ pub(super) fn remove(txn: &mut Txn<'_>, at: At, name: &str) -> Result<Outcome, S
     let Some((id, server)) = find(txn, name)? else { return Ok(unknown(name)) };
     if holds_any(txn, id)? {
         return Ok(Outcome::Refused(format!(
-            "stripes still have shards on {name}: have them moved first (okapifs server drain {name}), and wait until `okapifs status` shows none left; what cannot be moved because too much of it is lost is in files that `okapifs check` names: remove them first"
+            "stripes still have shards on {name}: try again when `okapifs status` shows none left. Unless it is draining or given up, run `okapifs server drain {name}` first. If `okapifs check` names lost files, their shards stay until you remove those files"
         )));
     }
     for (shard, Move { to, .. }) in take(txn, &keys::all::<Move>(), usize::MAX)? {

@@ -110,10 +110,10 @@ impl LossReport {
         list("could not be read, among others", &self.unreadable);
         if self.losses.at_risk > 0 {
             print::line(format_args!(
-                "{} could not lose another server until these are back or rebuilt",
+                "{} would have no redundancy until those servers are back or rebuilt",
                 counted(self.losses.at_risk, "stripe")
             ));
-            list("of these files, among others", &self.at_risk);
+            list("they hold these files, among others", &self.at_risk);
         }
     }
 }

@@ -101,7 +101,10 @@ pub(crate) fn history(outlook: &Outlook) -> Option<String> {
     let since = outlook.volumes.iter().filter_map(|volume| volume.history_since).min()?;
     let kept = outlook.volumes.iter().map(|volume| volume.kept_bytes).sum();
     let since = when::printed(since);
-    Some(format!("history back to {since}, {} of old files", print::bytes(kept)))
+    Some(format!(
+        "history back to {since} (the oldest snapshot), {} of old files",
+        print::bytes(kept)
+    ))
 }
 
 /// Names the members whose upgrade the next compatibility level waits for.
@@ -109,13 +112,13 @@ pub(crate) fn rise(status: &Status) -> Option<String> {
     let rise = status.rise.as_ref()?;
     let (ours, members) = (Program::this(), rise.waits_for.join(", "));
     let is_held = |it: &Program| it.release == ours.release && it.level < ours.level;
-    let advice = match status.monitors.iter().any(|monitor| is_held(&monitor.program)) {
-        true => {
-            "; if a monitor is already upgraded, remove hold_level from its monitor.toml and restart it"
-        }
-        false => "",
-    };
-    Some(format!("level {} waits for an upgrade of: {members}{advice}", rise.to))
+    Some(match status.monitors.iter().any(|monitor| is_held(&monitor.program)) {
+        true => format!(
+            "level {} waits for: {members}; an upgraded monitor is held back so that you can downgrade. To give that up, remove hold_level from its monitor.toml and restart it",
+            rise.to
+        ),
+        false => format!("level {} waits for an upgrade of: {members}", rise.to),
+    })
 }
 
 /// Describes absent servers, fast servers and background work, one line each.

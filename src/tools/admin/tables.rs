@@ -22,7 +22,7 @@ pub(crate) fn monitors(status: &Status) -> Vec<Vec<String>> {
             state(monitor.state).to_owned(),
             monitor.applied.to_string(),
             monitor.lag.to_string(),
-            pid(monitor.pid),
+            live_pid(monitor.state, monitor.pid),
             runs(&monitor.program),
         ]
     }));
@@ -46,11 +46,15 @@ pub(crate) fn servers(status: &Status) -> Vec<Vec<String>> {
                 other => state(other).to_owned(),
             },
             duty(server),
-            print::bytes(server.used_bytes),
+            match (server.state, server.used_bytes) {
+                // A new leader does not know how much a silent server holds.
+                (ServerState::Down | ServerState::Suspect, 0) => "-".to_owned(),
+                (_, used) => print::bytes(used),
+            },
             print::bytes(server.capacity_bytes),
             damaged(&server.scrub),
             scrubbed(&server.scrub),
-            pid(server.pid),
+            live_pid(server.state, server.pid),
             runs(&server.program),
         ]
     }));
@@ -135,6 +139,11 @@ fn runs(program: &Program) -> String {
         "" => "-".to_owned(),
         release => format!("{release} (level {})", program.level),
     }
+}
+
+/// Hides the process ID of a member that is down, because another process may have it by now.
+fn live_pid(state: ServerState, last_known: Option<u32>) -> String {
+    pid(last_known.filter(|_| state != ServerState::Down))
 }
 
 pub(crate) fn pid(pid: Option<u32>) -> String {

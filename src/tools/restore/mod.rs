@@ -58,7 +58,7 @@ pub(crate) enum Error {
     #[error("no snapshot {name} shows {}: `okapifs history` lists its versions", printable(path))]
     NotInSnapshot { path: PathBuf, name: String },
     #[error(
-        "{} did not exist at that time, or no snapshot shows it as it was then: `okapifs history` lists a file's versions, and `okapifs snapshot list` the times of all snapshots", printable(.0)
+        "{} did not exist at that time, or no snapshot shows it as it was then: `okapifs history` lists a file's versions, and `ls .snapshot` lists all snapshots", printable(.0)
     )]
     NotAtTime(PathBuf),
     #[error("{} has no other version: {history}", printable(path))]

@@ -271,7 +271,7 @@ fn writes(snapshot: &Snapshot) -> Vec<Reason> {
 /// Explains what happens to writes while the servers of a class are full, and how to end that.
 fn servers_full(class: StorageClass, awaited: &[String]) -> String {
     let class = of_class(class);
-    let remedy = "delete files and named snapshots, or add a disk (okapifs server add --disk DIR)";
+    let remedy = "delete files and named snapshots (okapifs snapshot list), or add a disk on each full machine (okapifs server add --disk DIR)";
     match awaited {
         [] => format!("the servers{class} are full: new data is refused; {remedy}"),
         _ => format!(

@@ -201,7 +201,7 @@ fn fullness(server: &ServerStatus) -> Option<(&'static str, String)> {
     let usage = Usage { used_bytes: *used_bytes, capacity_bytes: *capacity_bytes };
     if usage.room_bytes() < full_bytes() {
         let text = format!(
-            "server {name} is full: its remaining space is reserved for rebuilding, or it has no free inodes (df -i); delete files, or add a server"
+            "server {name} is full: the rest of its disk is kept in reserve (see \"Full disks and free space\" in docs/reference/storage.md), or it has no free inodes (df -i); delete files, or add a server"
         );
         return Some(("server-full", text));
     }

@@ -296,7 +296,7 @@ const CASES: &[Case] = &[
         },
         Health::Error,
         &[
-            "the servers are full: new data is refused; delete files and named snapshots, or add a disk (okapifs server add --disk DIR); this affects only /v",
+            "the servers are full: new data is refused; delete files and named snapshots (okapifs snapshot list), or add a disk on each full machine (okapifs server add --disk DIR); this affects only /v",
         ],
     ),
     (
