@@ -32,6 +32,7 @@ use crate::common::workloads::Workloads;
 use crate::common::{wait_for, wait_until};
 use crate::handover::{locks_and_their_waiters_survive, what_programs_hold_survives};
 use crate::identity::run_commands_with_labels;
+use crate::recover::wait_until_writable;
 use crate::upgrade::restart;
 
 /// Today's level.
@@ -550,6 +551,7 @@ fn open_and_recover(name: &str, volumes: &[&str], check: fn(&Cluster)) {
     cluster.have_done(&["key", "load", &cluster.root().join("master.key").to_string_lossy()]);
     assert_whole(&cluster, name, volumes, "recovered");
     check(&cluster);
+    wait_until_writable(&cluster.root());
     fs::write(cluster.mnt().join("hidden/new"), "new").expect("written");
     cluster.sync();
     cluster.assert_clean();
