@@ -6,7 +6,8 @@
 //! * FUSE_EXPLICIT_INVAL_DATA: without it, the kernel drops pages by itself when the mtime changes.
 //! * FUSE_ATOMIC_O_TRUNC: a running executable would be truncated before the kernel returns
 //!   ETXTBSY, and a separate request to truncate after the open costs nothing.
-//! * FUSE_SETXATTR_EXT: fuser does not pass on the extra information, so `privileges` works it out.
+//! * FUSE_SETXATTR_EXT: a connection that is taken over from 0.3.0 lacks it, so `privileges` works
+//!   out the extra information.
 //!
 //! FUSE_ALLOW_IDMAP is requested only with the option `idmap`, because the kernel then stops
 //! sending the caller's IDs. `/proc` makes up for that, but not for the users of an NFS server.
@@ -71,6 +72,7 @@ pub(super) fn agree(config: &mut KernelConfig, allows_idmap: bool) {
     for (missing, _) in wanted.difference(offered).iter_names() {
         log::info!("this kernel has no {missing}");
     }
+    config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
     config.add_capabilities(wanted & offered).expect("they are offered");
     config.set_max_write(REQUEST_BYTES_MAX).expect("fuser has room for more");
     config.set_max_background(BACKGROUND_MAX).expect("it is not 0");

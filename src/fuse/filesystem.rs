@@ -16,15 +16,16 @@ use std::time::SystemTime;
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags,
     IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier,
-    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
-    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx,
-    ReplyWrite, ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
+    RenameFlags, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
+    ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId,
+    SecurityContext, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
 };
 
 use super::adapter::Adapter;
 use super::answer::{answer, contained, or_refuse};
 use super::attributes::{is_removed_without_xattrs, send_space, send_xattr};
-use super::capabilities::{self, REQUEST_BYTES_MAX};
+use super::capabilities;
 use super::handles::{self, Wanted};
 use super::locks::{self, unlocked};
 use super::metrics::{Kind, Subject};
@@ -169,6 +170,7 @@ impl Filesystem for Adapter {
         umask: u32,
         rdev: u32,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let kind = or_refuse!(reply, translate::node_kind(mode));
@@ -184,6 +186,7 @@ impl Filesystem for Adapter {
         mode: u32,
         umask: u32,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let (kind, mode) = (FileKind::Directory, permissions(mode));
@@ -198,6 +201,7 @@ impl Filesystem for Adapter {
         name: &OsStr,
         target: &Path,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let target = target.as_os_str().as_bytes().to_vec();
@@ -274,6 +278,7 @@ impl Filesystem for Adapter {
         flags: i32,
         _: bool,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let (caller, name) = (caller(owner, umask), name.as_bytes());
@@ -289,6 +294,7 @@ impl Filesystem for Adapter {
         flags: i32,
         _: bool,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let (dir, caller) = (self.ino(dir), caller(owner, umask));
@@ -447,10 +453,11 @@ impl Filesystem for Adapter {
         to_offset: u64,
         length: u64,
         _: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
-        // The byte count in the reply has 32 bits. A caller that wants more repeats the call.
-        let length = length.min(u64::from(u32::MAX - (REQUEST_BYTES_MAX - 1)));
+        // A longer range would need more attempts if it has too many extents for one command. A
+        // caller that wants more repeats the call.
+        let length = length.min(4 << 30);
         let (ino, from, to) = (self.ino(node), Handle(from.0), Handle(to.0));
         let author = Author::by_user(by);
         self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
@@ -458,9 +465,7 @@ impl Filesystem for Adapter {
             let copied =
                 my.fs.copy_range_after(Some(&first), (from, from_offset), (to, to_offset), length);
             answer!(reply, copied.await, |bytes| {
-                my.send_reached(reply, (node, to_offset + bytes), |reply| {
-                    reply.written(u32::try_from(bytes).unwrap_or(u32::MAX));
-                });
+                my.send_reached(reply, (node, to_offset + bytes), |reply| reply.copied(bytes));
             });
         });
     }
@@ -569,6 +574,7 @@ impl Filesystem for Adapter {
         value: &[u8],
         flags: i32,
         _: u32,
+        _: bool,
         reply: ReplyEmpty,
     ) {
         let (ino, name, value) = (self.ino(node), name.as_bytes().to_vec(), value.to_vec());

@@ -63,7 +63,7 @@ pub(super) fn read_plus(
                 let Entry { attr, name_for, attr_for } = &entry;
                 let is_full = reply.is_full(|reply| {
                     let (next, generation) = (row.next, my.nodes.generation(attr.ino));
-                    reply.add_with_ttls(attr.ino, next, name, attr_for, name_for, attr, generation)
+                    reply.add_with_ttls(next, name, attr_for, name_for, attr, generation)
                 });
                 if !is_full {
                     (is_first, position) = (false, row.next);

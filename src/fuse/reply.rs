@@ -54,8 +54,8 @@ macro_rules! answers {
 }
 
 answers! {
-    ReplyAttr ReplyCreate ReplyData ReplyDirectory ReplyDirectoryPlus ReplyEmpty ReplyEntry ReplyLock ReplyLseek
-    ReplyIoctl ReplyOpen ReplyStatfs ReplyStatx ReplyWrite ReplyXattr
+    ReplyAttr ReplyCopyFileRange ReplyCreate ReplyData ReplyDirectory ReplyDirectoryPlus ReplyEmpty ReplyEntry
+    ReplyIoctl ReplyLock ReplyLseek ReplyOpen ReplyStatfs ReplyStatx ReplyWrite ReplyXattr
 }
 
 /// A request that is waiting for its reply.

@@ -198,7 +198,7 @@ pub(super) fn permissions(mode: u32) -> u16 {
 }
 
 /// Returns the owner and umask for a new inode.
-pub(super) fn caller(Owner { uid, gid }: Owner, umask: u32) -> Caller {
+pub(super) fn caller(Owner { uid, gid, .. }: Owner, umask: u32) -> Caller {
     Caller { uid, gid, umask: permissions(umask & 0o777) }
 }
 

@@ -7,6 +7,7 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success, text};
@@ -27,6 +28,7 @@ tests![
     a_server_starts_from_its_shards_alone,
     small_files_are_packed_and_seen_elsewhere_at_once,
     space_comes_back,
+    simultaneous_first_clones_keep_their_holes: Quick,
     mount_and_fstab_work: Quick,
     a_mount_without_an_agent_is_back_when_it_was_killed,
     bg_keeps_the_place_until_the_cluster_is_back: Waits,
@@ -339,6 +341,33 @@ fn space_comes_back() {
     wait_for("no stripe is left", wait, || {
         (cluster.status()["stripes"]["total"] == 0).then_some(())
     });
+}
+
+/// Linux 6.18 first tries FUSE_COPY_FILE_RANGE_64. If a mount refuses two of those requests at once,
+/// the kernel copies the bytes of every later clone, and so fills the holes.
+fn simultaneous_first_clones_keep_their_holes() {
+    const CLONES: usize = 8;
+    const BYTES: u64 = 1 << 20;
+    let mut cluster = Cluster::new(3, 2, 1);
+    for mnt in [cluster.mnt(), cluster.add_mount(), cluster.add_mount()] {
+        let hole = mnt.join("hole");
+        File::create(&hole).and_then(|file| file.set_len(BYTES)).expect("sized");
+        let barrier = Barrier::new(CLONES);
+        let clone = |number| {
+            let from = File::open(&hole).expect("opened");
+            let to = File::create(mnt.join(format!("clone {number}"))).expect("created");
+            barrier.wait();
+            let copied = rustix::fs::copy_file_range(from, None, &to, None, BYTES as usize);
+            assert_eq!(copied, Ok(BYTES as usize));
+            to.sync_all().expect("synced");
+            assert_eq!(to.metadata().expect("there").blocks(), 0, "the hole was filled");
+        };
+        std::thread::scope(|scope| {
+            for number in 0..CLONES {
+                scope.spawn(move || clone(number));
+            }
+        });
+    }
 }
 
 fn mount_and_fstab_work() {

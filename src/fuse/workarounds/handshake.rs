@@ -22,6 +22,11 @@ use crate::types::{LockKind, LockMode};
 /// The kernel refuses to read a request into a buffer of less than 8 KiB.
 const BUFFER_BYTES: usize = 16 << 10;
 const HEADER_BYTES: usize = 40;
+/// The minor version of the protocol that the kernel is told, whichever version fuser knows. It is
+/// that of 0.3.0, because a process adopts a connection only if it gives the same answer.
+const MINOR_VERSION: u32 = 44;
+/// The position of the minor version in the answer to FUSE_INIT.
+const MINOR_VERSION_AT: usize = 20;
 const FUSE_SETLKW: u32 = 33;
 const FUSE_INTERRUPT: u32 = 36;
 const FUSE_LK_FLOCK: u32 = 1;
@@ -94,6 +99,7 @@ fn start<F: Filesystem>(
     let session = Session::from_fd(filesystem, theirs.into(), SessionACL::All, config)?;
     let mut reply = vec![0; BUFFER_BYTES];
     let length = socket.recv(&mut reply)?;
+    reply[MINOR_VERSION_AT..][..4].copy_from_slice(&MINOR_VERSION.to_ne_bytes());
     reply.truncate(length);
     let theirs = session.as_fd().as_raw_fd();
     Ok((session, Feed { socket, theirs, threads }, reply))
