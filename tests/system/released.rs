@@ -16,7 +16,7 @@ use std::process::{Child, Command};
 use std::thread;
 use std::time::Duration;
 
-use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::fs::{CWD, FlockOperation, RenameFlags, fcntl_lock, renameat_with};
 
 use crate::common::cluster::{
     Cluster, DETECTION, OKAPIFS, install, is_okapifs, send, status_of, success, text,
@@ -659,6 +659,10 @@ fn two_releases_work_in_one_cluster(commit: &str, level: u64) {
     fs::remove_dir(&old_mount).expect("removed");
     wait_for_level(&cluster);
     assert_same(&source, &copy);
+    // A mount learns the level up to a second later. A whiteout needs the same one as a handover.
+    wait_until("the mount knows the new level", DETECTION, || {
+        renameat_with(CWD, copy.join("large"), CWD, copy.join("moved"), RenameFlags::WHITEOUT)
+    });
     Mount::of(&cluster, &cluster.mnt()).upgrade();
     cluster.assert_clean();
 }
