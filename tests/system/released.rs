@@ -17,6 +17,7 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::fs::{CWD, FlockOperation, RenameFlags, fcntl_lock, renameat_with};
+use serde_json::Value;
 
 use crate::common::cluster::{
     Cluster, DETECTION, OKAPIFS, install, is_okapifs, send, status_of, success, text,
@@ -440,11 +441,24 @@ fn upgrade_machine(cluster: &Cluster) {
     wait_for_level(cluster);
 }
 
+/// A released janitor that is stopped at work can leave its session behind, which counts for ten
+/// minutes. No other member may delay the rise.
 fn wait_for_level(cluster: &Cluster) {
-    wait_until("the level has risen", Duration::from_secs(30), || {
-        let status = cluster.status();
-        if status["level"] == LEVEL { Ok(()) } else { Err(status["rise"].clone()) }
-    });
+    let is_janitor = |member: &Value| member.as_str().is_some_and(|it| it.contains("janitor"));
+    for (seconds, excuses_janitor) in [(30, true), (11 * 60, false)] {
+        wait_until("the level has risen", Duration::from_secs(seconds), || {
+            let status = cluster.status();
+            let is_excused = match status["rise"]["waits_for"].as_array().map(Vec::as_slice) {
+                Some([member]) => excuses_janitor && is_janitor(member),
+                _ => false,
+            };
+            if status["level"] == LEVEL || is_excused {
+                Ok(())
+            } else {
+                Err(status["rise"].clone())
+            }
+        });
+    }
 }
 
 fn fixture(file: &str) -> PathBuf {
