@@ -455,8 +455,8 @@ impl Filesystem for Adapter {
         _: CopyFileRangeFlags,
         reply: ReplyCopyFileRange,
     ) {
-        // A longer range would need more attempts if it has too many extents for one command. A
-        // caller that wants more repeats the call.
+        // The client halves a range until its extents fit in one command, so this limit bounds the
+        // number of attempts. A caller that wants more repeats the call.
         let length = length.min(4 << 30);
         let (ino, from, to) = (self.ino(node), Handle(from.0), Handle(to.0));
         let author = Author::by_user(by);

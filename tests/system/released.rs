@@ -673,7 +673,8 @@ fn two_releases_work_in_one_cluster(commit: &str, level: u64) {
     fs::remove_dir(&old_mount).expect("removed");
     wait_for_level(&cluster);
     assert_same(&source, &copy);
-    // A mount learns the level up to a second later. A whiteout needs the same one as a handover.
+    // A mount learns the new level up to a second after the rise. Whiteouts and handovers both need
+    // level 4, so a whiteout shows that the mount is ready.
     wait_until("the mount knows the new level", DETECTION, || {
         renameat_with(CWD, copy.join("large"), CWD, copy.join("moved"), RenameFlags::WHITEOUT)
     });

@@ -22,8 +22,8 @@ use crate::types::{LockKind, LockMode};
 /// The kernel refuses to read a request into a buffer of less than 8 KiB.
 const BUFFER_BYTES: usize = 16 << 10;
 const HEADER_BYTES: usize = 40;
-/// The minor version of the protocol that the kernel is told, whichever version fuser knows. It is
-/// that of 0.3.0, because a process adopts a connection only if it gives the same answer.
+/// The minor protocol version that we report to the kernel, although fuser supports a newer one.
+/// Release 0.3.0 reports 44, and a handover requires identical replies to FUSE_INIT.
 const MINOR_VERSION: u32 = 44;
 /// The position of the minor version in the answer to FUSE_INIT.
 const MINOR_VERSION_AT: usize = 20;
