@@ -444,21 +444,18 @@ fn upgrade_machine(cluster: &Cluster) {
 /// A released janitor that is stopped at work can leave its session behind, which counts for ten
 /// minutes. No other member may delay the rise.
 fn wait_for_level(cluster: &Cluster) {
-    let is_janitor = |member: &Value| member.as_str().is_some_and(|it| it.contains("janitor"));
-    for (seconds, excuses_janitor) in [(30, true), (11 * 60, false)] {
-        wait_until("the level has risen", Duration::from_secs(seconds), || {
-            let status = cluster.status();
-            let is_excused = match status["rise"]["waits_for"].as_array().map(Vec::as_slice) {
-                Some([member]) => excuses_janitor && is_janitor(member),
-                _ => false,
-            };
-            if status["level"] == LEVEL || is_excused {
-                Ok(())
-            } else {
-                Err(status["rise"].clone())
-            }
-        });
-    }
+    let has_risen = || {
+        let status = cluster.status();
+        if status["level"] == LEVEL { Ok(()) } else { Err(status["rise"]["waits_for"].clone()) }
+    };
+    let is_only_janitor = |members: &Value| {
+        members[0].as_str().is_some_and(|it| it.contains("janitor")) && members[1].is_null()
+    };
+    wait_until("only a janitor delays the rise", Duration::from_secs(30), || match has_risen() {
+        Err(members) if is_only_janitor(&members) => Ok(()),
+        risen => risen,
+    });
+    wait_until("the level has risen", Duration::from_secs(11 * 60), has_risen);
 }
 
 fn fixture(file: &str) -> PathBuf {
