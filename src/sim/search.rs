@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::coverage;
 use super::plan::Plan;
 use crate::env::sim::marks::{self, REACHED};
-use crate::env::sim::run::{INPUT_VARIABLE, Outcome, in_child, input, seeds_in};
+use crate::env::sim::run::{INPUT_VARIABLE, Outcome, in_child, input, is_child, seeds_in};
 
 /// The seeds that `cargo test` runs.
 const USUAL_SEEDS: Range<u64> = 0..4;
@@ -28,7 +28,13 @@ const PASSED_VARIABLE: &str = "OKAPIFS_PASSED_SEEDS";
 #[test]
 fn random_plans_keep_every_promise() {
     if let Some(plan) = input() {
-        super::run::run(serde_json::from_str(&plan).expect("OKAPIFS_PLAN is a plan as JSON"));
+        let plan = serde_json::from_str(&plan).expect("OKAPIFS_PLAN is a plan as JSON");
+        if is_child() {
+            super::run::run(plan);
+        }
+        let Outcome { output, broken } = run(&plan);
+        println!("{output}");
+        return assert_eq!(broken, None);
     }
     let seeds = seeds_in("OKAPIFS_SEEDS").unwrap_or(USUAL_SEEDS);
     let (is_long, seeds) = (seeds.end - seeds.start >= SEEDS_FOR_ALL_MARKS, Mutex::new(seeds));

@@ -21,6 +21,7 @@ use crate::env::system::priority;
 pub(crate) const INPUT_VARIABLE: &str = "OKAPIFS_PLAN";
 /// The address of the machine on which the test itself runs.
 pub(crate) const HOME: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const CHILD_TMPDIR: &str = "/proc/self/cwd";
 /// Begins the line that says what a failed run has broken.
 const BROKEN: &str = "BROKEN ";
 /// Begins the line with the trace hash of a run that passed.
@@ -114,6 +115,11 @@ pub(crate) fn input() -> Option<String> {
     std::env::var(INPUT_VARIABLE).ok()
 }
 
+/// Returns true if [`in_child`] has started this process, which then has a directory of its own.
+pub(crate) fn is_child() -> bool {
+    std::env::var_os("TMPDIR").is_some_and(|dir| dir == CHILD_TMPDIR)
+}
+
 /// Runs the test of this name in a child process, where it must call [`enter`].
 pub(crate) fn in_child(test: &str, input: &str) -> Outcome {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -123,7 +129,7 @@ pub(crate) fn in_child(test: &str, input: &str) -> Outcome {
         .args(["--exact", test, "--nocapture", "--quiet"])
         .env(INPUT_VARIABLE, input)
         // The child runs no destructors, so its temporary files must go with this directory.
-        .env("TMPDIR", "/proc/self/cwd")
+        .env("TMPDIR", CHILD_TMPDIR)
         .current_dir(dir.path())
         .stderr(output.try_clone().expect("a descriptor is free"))
         .stdout(output)
