@@ -10,6 +10,7 @@ use super::checker::Checker;
 use super::checks::{self, eventually};
 use super::claims::Claim;
 use super::cluster::{Cluster, Shape};
+use super::faults::Kind;
 use super::history::History;
 use super::plan::{FAULTS_MS, Plan, Timed};
 use super::programs::{Program, Spec};
@@ -173,5 +174,28 @@ async fn inject(cluster: &Cluster, Timed { at_ms, mark, lasts_ms, fault }: &Time
         None => String::new(),
     };
     let fault = fault.resolved(cluster, &marked);
-    fault.during(cluster, async { sleep(Duration::from_millis(*lasts_ms)).await }).await;
+    let lasting = async {
+        sleep(Duration::from_millis(*lasts_ms)).await;
+        for name in fault.machines.iter().filter(|_| fault.kind == Kind::Cut) {
+            outlast_read_only_session(cluster, name).await;
+        }
+    };
+    fault.during(cluster, lasting).await;
+}
+
+/// Waits until a read-only mount that is cut off has lost its session, which an election delays.
+/// The models allow a loss only after the end of a session, but this mount loses its unsaved
+/// changes in any case. A scenario covers the loss in a session that continues.
+async fn outlast_read_only_session(cluster: &Cluster, name: &str) {
+    let mount = {
+        let state = cluster.host(name).state.lock();
+        state.mount.clone().filter(|_| state.may_be_read_only)
+    };
+    if let Some(mount) = mount {
+        let has_ended = async || {
+            anyhow::ensure!(!cluster.has_session(mount.session()), "{name} keeps its session");
+            Ok(())
+        };
+        eventually(Checker::Liveness, has_ended).await;
+    }
 }

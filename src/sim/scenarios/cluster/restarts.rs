@@ -108,6 +108,27 @@ fn a_client_saves_its_changes_before_it_becomes_read_only() {
 }
 
 #[test]
+fn a_mount_that_becomes_read_only_in_a_short_outage_reports_its_loss() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (files, other) = (Files::on(cluster, 1), Files::on(cluster, 2));
+        files.mkdir("d").await.unwrap();
+        let open = files.open("d/f").await.unwrap();
+        files.write_at(open, 0, b"unsaved").await.unwrap();
+        Fault::new(Kind::Cut, &["mount-1"]).during(cluster, set_read_only(cluster, true)).await;
+        assert_eq!(files.fsync(open).await, Err(Errno::ReadOnly));
+        // The name is lost too if its creation was deferred.
+        let found = other.read("d/f").await;
+        assert!(matches!(found.as_deref(), Ok([]) | Err(Errno::NotFound)), "{found:?}");
+
+        set_read_only(cluster, false).await;
+        files.0.call(|fs| async move { fs.session.renew().await }).await;
+        files.fill("d/later", 1).await;
+        other.assert_filled("d/later", 1).await;
+        assert!(cluster.has_session(files.0.first_session));
+    });
+}
+
+#[test]
 fn a_replay_ends_if_the_inherited_names_are_refused() {
     scenario(Shape::SMALL, async |cluster| {
         let files = Files::on(cluster, 1);
