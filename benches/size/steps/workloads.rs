@@ -21,8 +21,8 @@ const LOG_TIME: Duration = Duration::from_secs(30);
 const SCRUB_PERIOD_S: f64 = 20.0 * 86_400.0;
 
 pub(super) fn idle(bench: &mut Bench<'_>) -> anyhow::Result<()> {
-    let watch = Watch::begin(&bench.cluster)?;
-    let figures = bench.measure("idle for a minute", Growth::Constant, |_, figures| {
+    let figures = bench.measure("idle for a minute", Growth::Constant, |cluster, figures| {
+        let watch = Watch::begin(cluster)?;
         sleep(IDLE_TIME);
         figures.add("shards opened", watch.end()?.total as f64);
         Ok(())
