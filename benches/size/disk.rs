@@ -70,7 +70,7 @@ impl Disk {
         output(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(&self.home)).map(drop)
     }
 
-    fn mount(&self) -> anyhow::Result<()> {
+    pub(crate) fn mount(&self) -> anyhow::Result<()> {
         output(Command::new("mount").args(["-o", MOUNT_OPTIONS]).args([&self.image, &self.home]))?;
         Ok(())
     }
