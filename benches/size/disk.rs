@@ -9,7 +9,7 @@ use anyhow::Context;
 use rustix::fs::{Advice, fadvise, syncfs};
 
 use crate::command::output;
-use crate::sandbox;
+use crate::{sandbox, waits};
 
 /// The operations that a hard disk makes in a second.
 pub(crate) const HARD_DISK: u32 = 150;
@@ -70,14 +70,20 @@ impl Disk {
         output(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(&self.home)).map(drop)
     }
 
-    pub(crate) fn mount(&self) -> anyhow::Result<()> {
+    fn mount(&self) -> anyhow::Result<()> {
         output(Command::new("mount").args(["-o", MOUNT_OPTIONS]).args([&self.image, &self.home]))?;
         Ok(())
     }
 
     /// Unmounts the disk, which also frees its loop device.
     pub(crate) fn unmount(&self) -> anyhow::Result<()> {
-        output(Command::new("umount").arg(&self.home)).map(drop)
+        let mut latest = Ok(());
+        // A killed server keeps its files open while one of its threads waits for the disk.
+        let waited = waits::until("the disk is unmounted", || {
+            latest = output(Command::new("umount").arg(&self.home)).map(drop);
+            Ok(latest.is_ok())
+        });
+        latest.and(waited)
     }
 
     /// Limits reads and writes to this many a second each. 0 lifts the limit.

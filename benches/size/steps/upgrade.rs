@@ -90,9 +90,7 @@ fn cut_power(cluster: &mut Cluster) -> anyhow::Result<()> {
     waits::until("all processes have ended", || Ok(pids.iter().all(|pid| memory(*pid).is_err())))?;
     for disk in &cluster.disks {
         disk.throttle(0)?;
-        // A killed server keeps its files open while one of its threads waits for the disk.
-        waits::until("the disk can be unmounted", || Ok(disk.unmount().is_ok()))?;
-        disk.mount()?;
+        disk.make_cold()?;
         disk.throttle(HARD_DISK)?;
     }
     Ok(())
