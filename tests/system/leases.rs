@@ -14,7 +14,9 @@ use std::sync::{Barrier, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, fstat, open, statx};
+use rustix::fs::{
+    AtFlags, CWD, Mode, OFlags, RenameFlags, StatxFlags, fstat, open, renameat_with, statx,
+};
 
 use crate::common::cluster::{Cluster, is_stopped, send};
 use crate::common::files::{Random, copy, make_tree};
@@ -39,6 +41,7 @@ tests![
     the_next_files_of_a_listing_are_fetched_ahead,
     a_long_read_fetches_each_byte_once,
     changes_on_one_mount_are_visible_on_another_at_once: Quick,
+    a_name_moved_into_a_shared_directory_vanishes_when_another_mount_renames_it,
     a_mapping_shows_writes_from_another_mount,
     an_open_file_stays_readable_after_its_own_mount_removes_it,
     a_removed_file_lives_on_where_it_is_open,
@@ -286,6 +289,27 @@ fn changes_on_one_mount_are_visible_on_another_at_once() {
         fs::remove_dir(here.join("d")).expect("removed");
         assert!(names().is_empty());
     }
+}
+
+/// The kernel caches no names in `shared`, but a name from `own` keeps its timeout of a second.
+fn a_name_moved_into_a_shared_directory_vanishes_when_another_mount_renames_it() {
+    let (_cluster, one, two) = two_mounts();
+    let renames = [
+        ("own/a", "shared/b", RenameFlags::empty()),
+        ("own/a", "shared/b", RenameFlags::WHITEOUT),
+        ("own/a", "shared/b", RenameFlags::EXCHANGE),
+        ("shared/b", "own/a", RenameFlags::EXCHANGE),
+    ];
+    let stale = renames.iter().enumerate().filter(|(round, (from, to, flags))| {
+        let [here, there] = [&one, &two].map(|mount| mount.join(round.to_string()));
+        fs::create_dir_all(here.join("shared")).expect("made");
+        fs::create_dir(there.join("shared/b")).expect("made");
+        fs::create_dir_all(here.join("own/a")).expect("made");
+        renameat_with(CWD, here.join(from), CWD, here.join(to), *flags).expect("renamed");
+        fs::rename(there.join("shared/b"), there.join("shared/c")).expect("renamed");
+        fs::exists(here.join("shared/b")).expect("looked up")
+    });
+    assert_eq!(Vec::from_iter(stale), [], "the old name is visible after these renames");
 }
 
 fn a_mapping_shows_writes_from_another_mount() {

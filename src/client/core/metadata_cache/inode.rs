@@ -208,6 +208,12 @@ impl CachedInode {
         }
     }
 
+    /// Records that a rename has given the kernel an entry with this name and expiry time.
+    pub(super) fn entry_moved_in(&mut self, name: &[u8], until: Duration) {
+        self.names_until = self.names_until.max(until);
+        self.more().ours.insert(name.to_vec());
+    }
+
     pub(super) fn attrs_changed(&mut self) {
         self.attr = None;
         if let Some(more) = &mut self.more {

@@ -37,10 +37,11 @@
 mod deferred_ops;
 pub(crate) mod footprint;
 mod inode;
+mod renames;
 #[cfg(test)]
 pub(in crate::client) mod tests;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use self::footprint::{inodes_of, names_left, subject_of};
@@ -48,7 +49,7 @@ use self::inode::CachedInode;
 use crate::types::timing::KERNEL_TIMEOUT;
 use crate::types::{Attr, Errno, Ino, LeaseStamp};
 use crate::wire::leases::{Aftermath, Leased, names_told_by, told_of};
-use crate::wire::mutations::{Op, Rename, Reply};
+use crate::wire::mutations::{Op, Reply};
 use crate::wire::queries::{Answer, Query};
 
 /// The timeout for names in a directory that other clients also know. Repeated lookups of a name
@@ -76,8 +77,10 @@ pub struct MetadataCache {
     contended: HashMap<Ino, Duration>,
     /// Inodes whose leases were recalled but not yet returned, because the kernel may still cache
     /// their metadata. Until then, no other lease on these inodes may be returned, because that
-    /// would also return the recalled lease.
-    being_returned: HashSet<Ino>,
+    /// would also return the recalled lease. Each value is when the inode's names expire.
+    being_returned: HashMap<Ino, Duration>,
+    /// When the last name that [`Self::clear`] has dropped expires in the kernel.
+    cleared_names_until: Duration,
     /// A counter that increases with each use.
     uses: u64,
     weight: usize,
@@ -261,7 +264,7 @@ impl MetadataCache {
         changes.clone().for_each(|(op, _)| self.deferred_saved(op, stamp));
         let unused_leases = invalidated.iter().filter(|attr| self.has_nothing_of(attr.ino));
         let unused_leases: Vec<_> = unused_leases.map(|attr| (attr.ino, stamp)).collect();
-        let invalid = changes.filter_map(|(op, reply)| self.changed(op, reply, now)).collect();
+        let invalid = changes.flat_map(|(op, reply)| self.changed(op, reply, now)).collect();
         for attr in told {
             self.with(attr.ino, |inode| {
                 inode.learn_attr(attr);
@@ -284,8 +287,8 @@ impl MetadataCache {
         op: &Op,
         reply: &Result<Reply, Errno>,
         now: Duration,
-    ) -> Option<Invalidation> {
-        let Ok(reply) = reply else { return None };
+    ) -> Vec<Invalidation> {
+        let Ok(reply) = reply else { return Vec::new() };
         for (dir, name) in op.names() {
             self.changed_here(dir, |inode| inode.entry_changed(name, now));
         }
@@ -298,29 +301,8 @@ impl MetadataCache {
         if let (Op::Accessed { ino, .. }, Reply::Inode(attr)) = (op, reply) {
             self.changed_here(*ino, |inode| inode.accessed(attr));
         }
-        let Op::Rename(Rename { parent, new_parent, new_name, .. }) = op else { return None };
-        self.kernel_moved(*parent, (*new_parent, new_name), now)
-    }
-
-    /// Tracks a rename in the kernel, which moves its entry and keeps the entry's expiry time.
-    fn kernel_moved(
-        &mut self,
-        from: Ino,
-        (to, name): (Ino, &[u8]),
-        now: Duration,
-    ) -> Option<Invalidation> {
-        let names_until = self.inodes.get(&from)?.names_until;
-        if let Some(inode) = self.inodes.get_mut(&to) {
-            inode.names_until = inode.names_until.max(names_until);
-            return None;
-        }
-        (now < names_until).then(|| Invalidation {
-            ino: to,
-            heard: LeaseStamp::default(),
-            attr_until: Duration::ZERO,
-            names: vec![name.to_vec()],
-            names_until,
-        })
+        let Op::Rename(rename) = op else { return Vec::new() };
+        self.kernel_renamed(rename, now)
     }
 
     /// Returns true if neither this cache nor the kernel has any metadata of the inode.
@@ -335,7 +317,8 @@ impl MetadataCache {
         for ino in inos {
             self.invalidations.invalidate(*ino);
             self.contended.insert(*ino, now + CONTENTION_TIMEOUT);
-            self.being_returned.insert(*ino);
+            let names_until = self.inodes.get(ino).map(|inode| inode.names_until);
+            self.being_returned.insert(*ino, names_until.unwrap_or_default());
             invalid.extend(self.forget(*ino));
         }
         invalid
@@ -350,7 +333,7 @@ impl MetadataCache {
 
     /// Returns true if the lease was recalled and has not been returned yet.
     pub fn is_being_returned(&self, ino: Ino) -> bool {
-        self.being_returned.contains(&ino)
+        self.being_returned.contains_key(&ino)
     }
 
     /// Returns all leased inodes and the stamp of the latest lease.
@@ -364,6 +347,8 @@ impl MetadataCache {
         self.invalidations.invalidate_all();
         self.weight = 0;
         let all = std::mem::take(&mut self.inodes);
+        let expiries = all.values().map(|inode| inode.names_until);
+        self.cleared_names_until = expiries.fold(self.cleared_names_until, Duration::max);
         all.into_iter().map(|(ino, inode)| inode.into_invalidation(ino)).collect()
     }
 

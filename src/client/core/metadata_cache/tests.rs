@@ -3,13 +3,14 @@
 
 use super::*;
 use crate::types::{DataVersion, FileKind, OpSeq, Timestamp, VolumeId};
-use crate::wire::mutations::{AttrChanges, Create, HeldAttrs, Removed, RenameMode};
+use crate::wire::mutations::{AttrChanges, Create, HeldAttrs, Removed, Rename, RenameMode};
 use crate::wire::queries::DirEntry;
 
 const NOW: Duration = Duration::from_secs(100);
 const LATER: Duration = Duration::from_secs(200);
 const DIR: Ino = Ino(2);
 const FILE: Ino = Ino(7);
+const OTHER_DIR: Ino = Ino(9);
 
 pub(crate) fn attr(ino: Ino, birth: u64) -> Attr {
     let never = Timestamp::default();
@@ -133,7 +134,7 @@ fn a_local_change_invalidates_cached_and_in_flight_answers() {
     fill(&mut cache, &lookup("g"), &Err(Errno::NotFound));
     let token = cache.begin_fill();
     let op = Op::Unlink { parent: DIR, name: b"f".to_vec() };
-    assert_eq!(cache.changed(&op, &Err(Errno::NotPermitted), NOW), None);
+    assert_eq!(cache.changed(&op, &Err(Errno::NotPermitted), NOW), []);
     assert_eq!(cache.get(&lookup("f")), Some(found(1)));
     cache.changed(&op, &Ok(removed(0)), NOW);
     assert_eq!(cache.get(&lookup("f")), None);
@@ -207,17 +208,70 @@ fn names_in_a_common_directory_are_told_for_a_moment() {
     assert_eq!(told(&[FILE]), KERNEL_TIMEOUT, "the others are gone");
 }
 
-#[test]
-fn a_name_that_the_kernel_moves_to_where_we_have_no_lease_is_taken_from_it() {
+/// Returns a cache whose kernel has `f` in `DIR` for a second.
+fn told_of_a_name() -> MetadataCache {
     let mut cache = MetadataCache::default();
     fill(&mut cache, &lookup("f"), &found(1));
     cache.entry_timeout((DIR, b"f"), Some(FILE), NOW, LATER);
-    let (name, new_name) = (b"f".to_vec(), b"g".to_vec());
-    let mode = RenameMode::Replace;
-    let rename = Rename { parent: DIR, name, new_parent: Ino(9), new_name, mode };
-    let reply = Ok(Reply::Renamed { moved: vec![attr(FILE, 2)], replaced: None });
-    let invalid = cache.changed(&Op::Rename(rename), &reply, NOW).expect("cached");
-    assert_eq!((invalid.ino, invalid.names), (Ino(9), vec![b"g".to_vec()]));
+    cache
+}
+
+/// Moves `f` in `DIR` to `g` in `OTHER_DIR`, in each way that a rename can.
+fn moving_renames() -> [Op; 3] {
+    let rename = |(parent, name): (Ino, &str), (new_parent, new_name): (Ino, &str), mode| {
+        let (name, new_name) = (name.into(), new_name.into());
+        Op::Rename(Rename { parent, name, new_parent, new_name, mode })
+    };
+    [
+        rename((DIR, "f"), (OTHER_DIR, "g"), RenameMode::Replace),
+        rename((DIR, "f"), (OTHER_DIR, "g"), RenameMode::Exchange),
+        rename((OTHER_DIR, "g"), (DIR, "f"), RenameMode::Exchange),
+    ]
+}
+
+fn apply_rename(cache: &mut MetadataCache, rename: &Op) -> Vec<Invalidation> {
+    cache.changed(rename, &Ok(Reply::Renamed { moved: vec![attr(FILE, 2)], replaced: None }), NOW)
+}
+
+fn has_moved_name(invalid: &[Invalidation]) -> bool {
+    let until = NOW + KERNEL_TIMEOUT;
+    invalid.iter().any(|it| it.ino == OTHER_DIR && it.names == [b"g"] && it.names_until >= until)
+}
+
+#[test]
+fn a_name_that_moves_to_a_directory_without_a_lease_is_invalidated_at_once() {
+    for rename in moving_renames() {
+        assert!(has_moved_name(&apply_rename(&mut told_of_a_name(), &rename)), "{rename:?}");
+    }
+}
+
+#[test]
+fn a_recall_invalidates_a_name_that_has_moved_into_the_directory() {
+    let source_loses_lease: [fn(&mut MetadataCache); 3] =
+        [|_| {}, |cache| drop(cache.recalled(&[DIR], NOW)), |cache| drop(cache.clear())];
+    for (case, before_reply) in source_loses_lease.into_iter().enumerate() {
+        for rename in moving_renames() {
+            let mut cache = told_of_a_name();
+            before_reply(&mut cache);
+            fill(
+                &mut cache,
+                &Query::Attr { ino: OTHER_DIR },
+                &Ok(Answer::Attr(attr(OTHER_DIR, 1))),
+            );
+            assert_eq!(apply_rename(&mut cache, &rename), []);
+            assert!(has_moved_name(&cache.recalled(&[OTHER_DIR], NOW)), "{case}: {rename:?}");
+        }
+    }
+}
+
+#[test]
+fn a_rename_after_a_finished_recall_delays_no_later_recall() {
+    for rename in moving_renames() {
+        let mut cache = told_of_a_name();
+        cache.recalled(&[DIR], NOW);
+        cache.returned(&[DIR]);
+        assert_eq!(apply_rename(&mut cache, &rename), []);
+    }
 }
 
 #[test]
