@@ -19,6 +19,8 @@ const COURTESY_TIME: Duration = Duration::from_secs(65);
 const LOG_TIME: Duration = Duration::from_secs(30);
 /// On an idle disk, the scrub also reads every shard in full once in this many seconds.
 const SCRUB_PERIOD_S: f64 = 20.0 * 86_400.0;
+/// A server probes its disk by reading one shard in this many seconds.
+const PROBE_INTERVAL_S: f64 = 10.0;
 
 pub(super) fn idle(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     let figures = bench.measure("idle for a minute", Growth::Constant, |cluster, figures| {
@@ -27,9 +29,9 @@ pub(super) fn idle(bench: &mut Bench<'_>) -> anyhow::Result<()> {
         figures.add("shards opened", watch.end()?.total as f64);
         Ok(())
     })?;
-    let per_second = HEADS_PER_SECOND + shards_per_server(bench.stripes) / SCRUB_PERIOD_S;
-    let most = per_second * (figures.get("wall s") + 2.0);
-    bench.require("idle: shards that the scrub opened", figures.get("shards opened"), most);
+    let scrubbed = HEADS_PER_SECOND + shards_per_server(bench.stripes) / SCRUB_PERIOD_S;
+    let most = (scrubbed + 1.0 / PROBE_INTERVAL_S) * (figures.get("wall s") + 2.0);
+    bench.require("idle: shards that scrub and probes opened", figures.get("shards opened"), most);
     Ok(())
 }
 
