@@ -92,6 +92,10 @@ impl MetadataCache {
         time: Timestamp,
         now: Duration,
     ) -> Option<DeferredOp> {
+        // Only the reply to a synchronous rename can invalidate the new name.
+        if self.has_unprotected_name(entry.parent, now) {
+            return None;
+        }
         let is_free = self.used(entry.parent)?.name(new_name) == Some(None);
         let is_name = new_name.len() <= limits::NAME_MAX && check_name(new_name).is_ok();
         let (parent, attr) = (self.attr(entry.parent)?.clone(), self.attr(entry.ino)?);

@@ -81,6 +81,8 @@ pub struct MetadataCache {
     being_returned: HashMap<Ino, Duration>,
     /// When the last name that [`Self::clear`] has dropped expires in the kernel.
     cleared_names_until: Duration,
+    /// Directories with an unprotected entry in the kernel, and its expiry: see [`renames`].
+    unprotected: HashMap<Ino, Duration>,
     /// A counter that increases with each use.
     uses: u64,
     weight: usize,
@@ -264,7 +266,13 @@ impl MetadataCache {
         changes.clone().for_each(|(op, _)| self.deferred_saved(op, stamp));
         let unused_leases = invalidated.iter().filter(|attr| self.has_nothing_of(attr.ino));
         let unused_leases: Vec<_> = unused_leases.map(|attr| (attr.ino, stamp)).collect();
-        let invalid = changes.flat_map(|(op, reply)| self.changed(op, reply, now)).collect();
+        let mut invalid = Vec::new();
+        for (op, reply) in changes {
+            self.changed(op, reply, now);
+            if let (Op::Rename(rename), Ok(_)) = (op, reply) {
+                invalid.extend(self.kernel_renamed(token, rename, now));
+            }
+        }
         for attr in told {
             self.with(attr.ino, |inode| {
                 inode.learn_attr(attr);
@@ -281,14 +289,9 @@ impl MetadataCache {
         ChangeEffects { invalid, unused_leases }
     }
 
-    /// Applies the reply to one of this client's changes. Returns the kernel entries to invalidate.
-    fn changed(
-        &mut self,
-        op: &Op,
-        reply: &Result<Reply, Errno>,
-        now: Duration,
-    ) -> Vec<Invalidation> {
-        let Ok(reply) = reply else { return Vec::new() };
+    /// Applies the reply to one of this client's changes.
+    fn changed(&mut self, op: &Op, reply: &Result<Reply, Errno>, now: Duration) {
+        let Ok(reply) = reply else { return };
         for (dir, name) in op.names() {
             self.changed_here(dir, |inode| inode.entry_changed(name, now));
         }
@@ -301,8 +304,6 @@ impl MetadataCache {
         if let (Op::Accessed { ino, .. }, Reply::Inode(attr)) = (op, reply) {
             self.changed_here(*ino, |inode| inode.accessed(attr));
         }
-        let Op::Rename(rename) = op else { return Vec::new() };
-        self.kernel_renamed(rename, now)
     }
 
     /// Returns true if neither this cache nor the kernel has any metadata of the inode.
@@ -465,9 +466,12 @@ impl MetadataCache {
     /// Returns true if this client had the lease when the token was taken, and the inode has not
     /// been invalidated since.
     fn is_ours_since(&self, token: &FillToken, ino: Ino) -> bool {
-        let is_older = |inode: &CachedInode| inode.since <= token.0;
-        self.inodes.get(&ino).is_some_and(is_older)
-            && !self.invalidations.is_invalidated(ino, token)
+        self.is_leased_since(token, ino) && !self.invalidations.is_invalidated(ino, token)
+    }
+
+    /// Returns true if this client has had the lease ever since the token was taken.
+    fn is_leased_since(&self, token: &FillToken, ino: Ino) -> bool {
+        self.inodes.get(&ino).is_some_and(|inode| inode.since <= token.0)
     }
 
     fn forget(&mut self, ino: Ino) -> Option<Invalidation> {

@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::types::{DataVersion, FileKind, OpSeq, Timestamp, VolumeId};
+use crate::wire::deferred_ops::Named;
 use crate::wire::mutations::{AttrChanges, Create, HeldAttrs, Removed, Rename, RenameMode};
 use crate::wire::queries::DirEntry;
 
@@ -134,7 +135,7 @@ fn a_local_change_invalidates_cached_and_in_flight_answers() {
     fill(&mut cache, &lookup("g"), &Err(Errno::NotFound));
     let token = cache.begin_fill();
     let op = Op::Unlink { parent: DIR, name: b"f".to_vec() };
-    assert_eq!(cache.changed(&op, &Err(Errno::NotPermitted), NOW), []);
+    cache.changed(&op, &Err(Errno::NotPermitted), NOW);
     assert_eq!(cache.get(&lookup("f")), Some(found(1)));
     cache.changed(&op, &Ok(removed(0)), NOW);
     assert_eq!(cache.get(&lookup("f")), None);
@@ -216,12 +217,12 @@ fn told_of_a_name() -> MetadataCache {
     cache
 }
 
+fn rename((parent, name): (Ino, &str), (new_parent, to): (Ino, &str), mode: RenameMode) -> Op {
+    Op::Rename(Rename { parent, name: name.into(), new_parent, new_name: to.into(), mode })
+}
+
 /// Moves `f` in `DIR` to `g` in `OTHER_DIR`, in each way that a rename can.
 fn moving_renames() -> [Op; 3] {
-    let rename = |(parent, name): (Ino, &str), (new_parent, new_name): (Ino, &str), mode| {
-        let (name, new_name) = (name.into(), new_name.into());
-        Op::Rename(Rename { parent, name, new_parent, new_name, mode })
-    };
     [
         rename((DIR, "f"), (OTHER_DIR, "g"), RenameMode::Replace),
         rename((DIR, "f"), (OTHER_DIR, "g"), RenameMode::Exchange),
@@ -230,12 +231,23 @@ fn moving_renames() -> [Op; 3] {
 }
 
 fn apply_rename(cache: &mut MetadataCache, rename: &Op) -> Vec<Invalidation> {
-    cache.changed(rename, &Ok(Reply::Renamed { moved: vec![attr(FILE, 2)], replaced: None }), NOW)
+    let token = cache.begin_fill();
+    finish_rename(cache, &token, rename)
+}
+
+fn finish_rename(cache: &mut MetadataCache, token: &FillToken, rename: &Op) -> Vec<Invalidation> {
+    let reply = Ok(Reply::Renamed { moved: vec![attr(FILE, 2)], replaced: None });
+    let after = Aftermath { attrs: Vec::new(), leased: leased(2) };
+    cache.apply_changes(token, [(rename, &reply)].into_iter(), (&after, &[]), NOW).invalid
+}
+
+fn lease(cache: &mut MetadataCache, ino: Ino) {
+    fill(cache, &Query::Attr { ino }, &Ok(Answer::Attr(attr(ino, 1))));
 }
 
 fn has_moved_name(invalid: &[Invalidation]) -> bool {
-    let until = NOW + KERNEL_TIMEOUT;
-    invalid.iter().any(|it| it.ino == OTHER_DIR && it.names == [b"g"] && it.names_until >= until)
+    let mut named = invalid.iter().filter(|it| it.names.contains(&b"g".to_vec()));
+    named.any(|it| it.ino == OTHER_DIR && it.names_until >= NOW + KERNEL_TIMEOUT)
 }
 
 #[test]
@@ -246,6 +258,36 @@ fn a_name_that_moves_to_a_directory_without_a_lease_is_invalidated_at_once() {
 }
 
 #[test]
+fn a_lease_that_begins_during_a_rename_does_not_protect_the_moved_name() {
+    for rename in moving_renames() {
+        let mut cache = told_of_a_name();
+        let token = cache.begin_fill();
+        lease(&mut cache, OTHER_DIR);
+        assert!(has_moved_name(&finish_rename(&mut cache, &token, &rename)), "{rename:?}");
+    }
+}
+
+#[test]
+fn an_unprotected_name_is_invalidated_wherever_further_renames_move_it() {
+    let mut cache = told_of_a_name();
+    let path = [(DIR, "f"), (OTHER_DIR, "g"), (DIR, "h"), (DIR, "i")];
+    for (from, to) in path.into_iter().zip(path.into_iter().skip(1)) {
+        let invalid = apply_rename(&mut cache, &rename(from, to, RenameMode::Replace));
+        let names = Vec::from_iter(invalid.into_iter().map(|it| (it.ino, it.names)));
+        assert_eq!(names, [(to.0, vec![to.1.into()])]);
+    }
+    lease(&mut cache, DIR);
+    fill(&mut cache, &lookup("i"), &found(3));
+    fill(&mut cache, &lookup("j"), &Err(Errno::NotFound));
+    let mut defer = |now| {
+        let entry = Named { parent: DIR, name: b"i".to_vec(), ino: FILE };
+        cache.rename(entry, b"j", Timestamp::default(), now)
+    };
+    assert!(defer(NOW).is_none());
+    assert!(defer(LATER).is_some(), "the entry has expired");
+}
+
+#[test]
 fn a_recall_invalidates_a_name_that_has_moved_into_the_directory() {
     let source_loses_lease: [fn(&mut MetadataCache); 3] =
         [|_| {}, |cache| drop(cache.recalled(&[DIR], NOW)), |cache| drop(cache.clear())];
@@ -253,12 +295,8 @@ fn a_recall_invalidates_a_name_that_has_moved_into_the_directory() {
         for rename in moving_renames() {
             let mut cache = told_of_a_name();
             before_reply(&mut cache);
-            fill(
-                &mut cache,
-                &Query::Attr { ino: OTHER_DIR },
-                &Ok(Answer::Attr(attr(OTHER_DIR, 1))),
-            );
-            assert_eq!(apply_rename(&mut cache, &rename), []);
+            lease(&mut cache, OTHER_DIR);
+            assert!(!has_moved_name(&apply_rename(&mut cache, &rename)), "the lease protects it");
             assert!(has_moved_name(&cache.recalled(&[OTHER_DIR], NOW)), "{case}: {rename:?}");
         }
     }
