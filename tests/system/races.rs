@@ -204,10 +204,16 @@ fn a_file_in_use_outlives_its_lease_and_its_handles() {
         cluster.sync();
         File::options().read(true).custom_flags(libc::O_PATH).open(two.join(name)).expect("opened")
     };
-    let closed = [("remote", &one), ("local", &two)].map(|(name, remover)| {
-        let (used, open) = (refer(name), File::open(two.join(name)).expect("opened"));
+    let closed = [("remote", &one), ("local", &two), ("truncated", &one)].map(|(name, remover)| {
+        let used = refer(name);
+        let open = File::options().write(true).open(two.join(name)).expect("opened");
         fs::remove_file(remover.join(name)).expect("removed");
         open.metadata().expect("the mount may lease the file again");
+        if name == "truncated" {
+            // This drops the link count from the mount's cache.
+            let length = name.len() as u64;
+            open.set_len(length + 1).and_then(|()| open.set_len(length)).expect("truncated");
+        }
         (name, used)
     });
     let (silent, daemon) = (refer("silent"), Mount::of(&cluster, &two).daemon());
@@ -228,7 +234,7 @@ fn a_file_in_use_outlives_its_lease_and_its_handles() {
         fs::read_to_string(format!("/proc/self/fd/{}", used.as_raw_fd()))
             .is_ok_and(|it| it == *name)
     };
-    assert_eq!([&closed[0], &closed[1], &("silent", silent)].map(read), [true; 3]);
+    assert_eq!([&closed[0], &closed[1], &closed[2], &("silent", silent)].map(read), [true; 4]);
 }
 
 /// One mount keeps setting the bit. If it has stopped while the file was unchanged, the change came

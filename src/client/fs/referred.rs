@@ -37,10 +37,8 @@ impl Fs {
     /// If only its pin protects a file, keeps the pin until the kernel forgets the file. A lease
     /// does not protect a file that has no name left.
     pub(super) fn keep_pin_after_close(&self, ino: Ino) {
-        let leases = &self.session.leases;
-        let is_nameless = leases.cache.lock().attr(ino).is_some_and(|attr| attr.nlink == 0);
-        if is_nameless || !self.is_leased(ino) || self.was_removed_here(ino) {
-            leases.kernel.get().inspect(|kernel| kernel.closes(ino));
+        if !self.is_leased(ino) || !self.has_name(ino) || self.was_removed_here(ino) {
+            self.session.leases.kernel.get().inspect(|kernel| kernel.closes(ino));
         }
     }
 
