@@ -16,7 +16,8 @@
 //!   program   continues, and finds the dentry in place
 //! ```
 //!
-//! The invalidation makes the walk send a request even if the path has only one component.
+//! The invalidation makes the walk send a request even if the path has only one component. The
+//! kernel makes no second attempt if the name is one that `mkdir`, `symlink` or `link` would create.
 
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;

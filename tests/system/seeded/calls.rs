@@ -109,6 +109,15 @@ impl Call {
         }
     }
 
+    /// The name that the call creates, if the kernel does not retry its lookup after ESTALE.
+    pub(super) fn created(&self) -> Option<u64> {
+        match *self {
+            Self::Mkdir { name } | Self::Symlink { name, .. } => Some(name),
+            Self::Basic(Step::Link { to, .. }) => Some(to),
+            _ => None,
+        }
+    }
+
     /// Returns true if the call cannot succeed without changing a directory.
     pub(super) fn changes_directory(&self) -> bool {
         matches!(self, Self::Mkdir { .. } | Self::Rmdir { .. } | Self::Symlink { .. })

@@ -8,6 +8,7 @@
 //! | A removed symbolic link cannot be read through O_PATH. | `posix.md` | [`survives_removal`] |
 //! | A removed directory loses its extended attributes, which permission checks need. | `posix.md` | [`survives_removal`] |
 //! | An O_PATH file that another mount removes needs Linux 6.18, and the same leader. | `compatibility.md` | [`survives_removal`] |
+//! | Creating a name can give ESTALE if another mount has moved a directory there. | `coherence.md` | [`Call::created`](super::calls::Call::created) names get a `stat` first, if they are directories. |
 //! | A call that is in progress during three crashes can fail. | `mount-failures.md` | All calls end between two faults. |
 //! | Calls that race with another mount's can fail, or see old attributes. | `coherence.md` | A tree has one call at a time, and the `shared` phases avoid those cases. |
 //! | Times come from several clocks. | `posix.md` | They are not compared. |

@@ -78,6 +78,12 @@ impl Tree {
         if let Some(name) = call.victim() {
             self.close_before_removal(name);
         }
+        if let Some(name) = call.created()
+            && fs::symlink_metadata(path(&self.local, name)).is_ok_and(|it| it.is_dir())
+        {
+            let tree = self.views[self.mount].trees().join(self.name);
+            fs::symlink_metadata(path(&tree, name)).expect("the directory exists");
+        }
         match (self.check(&call, user), call) {
             (true, Call::Open { slot, .. }) => self.opened_on[slot] = self.mount,
             (true, Call::Mkdir { name }) if name < DEEPEST => self.focus = name,
