@@ -17,7 +17,7 @@
 //! ```
 //!
 //! The invalidation makes the walk send a request even if the path has only one component. The
-//! kernel makes no second attempt if the name is one that `mkdir`, `symlink` or `link` would create.
+//! kernel makes no second attempt for the new name in `mkdir`, `symlink` or `link`.
 
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Follows the kernel's cached names through this client's renames.
 //!
-//! The kernel moves an entry to its new name and keeps the entry's expiry time, which may be later
-//! than that of any name in the new directory. A recall of that directory must invalidate the entry
-//! too. An exchange moves two entries, one in each direction.
+//! The kernel moves an entry to its new name and keeps its expiry time, so the entry may outlast
+//! all other names in the new directory. When the monitors recall that directory's lease, the
+//! client must invalidate this entry too. An exchange moves two entries, one in each direction.
 //!
 //! Unless this client had the new directory's lease during the whole call, the entry is
 //! *unprotected*: another client may have changed the name already. The entry is invalidated at
