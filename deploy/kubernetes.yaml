@@ -50,7 +50,7 @@ spec:
         - operator: Exists
       containers:
         - name: okapifs
-          image: localhost/okapifs:0.4.0
+          image: localhost/okapifs:0.5.0
           # kustomization.yaml replaces --kubelet-dir by position, so add any options at the end.
           command: [okapifs, csi, node, --name=$(NODE_NAME), --ready-port=7079, --kubelet-dir=/var/lib/kubelet]
           env:
@@ -124,7 +124,7 @@ spec:
             matchLabels: {app: okapifs-controller}
       containers:
         - name: okapifs
-          image: localhost/okapifs:0.4.0
+          image: localhost/okapifs:0.5.0
           command: [okapifs, csi, controller]
           resources:
             requests: {cpu: 10m, memory: 32Mi}

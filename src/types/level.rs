@@ -117,8 +117,8 @@ pub struct Levels {
 }
 
 impl Levels {
-    /// The levels of this program. Levels 1 to 5 are released and fixed; level 6 may still change.
-    pub const OURS: Self = Self { oldest: 1, newest: 6 };
+    /// The levels of this program. Level 6 is released and fixed; level 7 may still change.
+    pub const OURS: Self = Self { oldest: 1, newest: 7 };
 
     pub fn only(level: u32) -> Self {
         Self { oldest: level, newest: level }
