@@ -217,13 +217,27 @@ impl Service {
             return Err(Refusal::Malformed);
         }
         let shared = Arc::clone(&self.shared);
-        let verify = workers.run(move || {
-            let verdicts = shards.iter().map(|id| shared.store.verify(*id, deep));
-            verdicts.collect::<Vec<Verdict>>()
-        });
+        let verify = workers.run(move || verdicts(&shared, &shards, deep));
         let verdicts = verify.await.map_err(|Panicked| Refusal::Disk)?;
         Ok(Response::Verdicts(verdicts))
     }
+}
+
+/// Judges these shards. The index speaks for a shard only while the disk is known to work.
+fn verdicts(shared: &Shared, shards: &[ShardId], deep: bool) -> Vec<Verdict> {
+    let (store, state) = (&shared.store, shared.disk_state());
+    if state == DiskState::Dead {
+        // A read could hang.
+        return vec![Verdict::Unknown; shards.len()];
+    }
+    // The watchdog needs some seconds to notice a failure, so one shard serves as a sample.
+    let is_readable = |id: &ShardId| matches!(store.look(*id), Verdict::Present { .. });
+    let is_trusted = deep || state == DiskState::Working && shards.first().is_none_or(is_readable);
+    let verdict = |id: &ShardId| match store.verify(*id, deep) {
+        Verdict::Present { .. } if !is_trusted => store.look(*id),
+        verdict => verdict,
+    };
+    shards.iter().map(verdict).collect()
 }
 
 /// Any member may compare notices, but only the holder of the authority's key may read backups.

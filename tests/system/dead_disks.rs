@@ -22,6 +22,7 @@ tests![
     xfs_is_replaced_on_three_machines: Waits,
     ext4_is_replaced_on_four_machines: Waits,
     a_dead_ssd_is_still_blamed_after_restarts: Waits,
+    check_names_the_files_on_dead_disks: Waits,
     a_blocked_port_is_reported_until_it_opens: Waits,
     a_dead_boot_disk_is_not_blamed_on_the_data_disk: Waits,
     a_new_disk_that_was_not_mounted_is_pointed_out,
@@ -103,6 +104,31 @@ fn replace_dead_disk(filesystem: &str, last: usize) {
     machines.have_done(1, &["check", "--data"]);
     let name = Path::new(&file).file_name().expect("a name");
     assert!(fs::read(machines.mount(2).join(name)).expect("read") == data);
+}
+
+/// The servers keep running, and their indexes still list every shard.
+fn check_names_the_files_on_dead_disks() {
+    let mut machines = Machines::in_namespaces(3);
+    let disks = ["second", "third"].map(|name| machines.format_disk(name, "ext4"));
+    machines.init();
+    for disk in &disks {
+        machines.join(&machines.token(&[]), &["--disk", disk]);
+    }
+    machines.wait_for(1, &MONITORS, 3);
+    wait_until_healthy(&machines);
+    write_to_last_machine(&machines, 3, &machines.mount(1), &Random::new(1).bytes(1 << 20));
+    machines.have_done(1, &["check"]);
+
+    disks.iter().for_each(|disk| shut_down(disk));
+    let assert_reported = |when: &str| {
+        let (is_right, said) = machines.run(1, &["check"]);
+        assert!(!is_right && said.contains("/file"), "{when}: {said}");
+    };
+    assert_reported("at once");
+    for server in ["server-host2", "server-host3"] {
+        machines.wait_until_said(1, &format!("the disk of server {server}"));
+    }
+    assert_reported("after the servers have noticed");
 }
 
 /// The SSD holds a fast server and a monitor. Neither can start, so only the agent knows why.
