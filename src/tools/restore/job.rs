@@ -427,7 +427,9 @@ fn read_removed(
     let _held: Vec<_> = young.map(|snapshot| if_shown(open(snapshot))).collect::<Result<_, _>>()?;
     let (mut whole, mut most, mut oldest) = (Tree::default(), 0, None);
     for snapshot in snapshots.iter().rev() {
-        if oldest.is_some_and(|oldest| oldest > snapshot.made + REMOVED_WITHIN) {
+        // An earlier snapshot with a later date comes from a wrong clock, so its age is unknown.
+        let is_recent = |oldest| (snapshot.made..=snapshot.made + REMOVED_WITHIN).contains(&oldest);
+        if !oldest.is_none_or(is_recent) {
             break;
         }
         let tree = read(Some(snapshot))?;

@@ -46,7 +46,8 @@ pub(super) enum Pick {
 impl Moment {
     pub(super) fn new(place: &Place, at: SystemTime) -> Result<Self, PathError> {
         let mut before = snapshots_of(&place.dir)?;
-        let after = before.split_off(before.partition_point(|snapshot| snapshot.made <= at));
+        let last = before.iter().rposition(|snapshot| snapshot.made <= at);
+        let after = before.split_off(last.map_or(0, |last| last + 1));
         Ok(Self { at, earlier: before.pop(), later: after.into_iter().next() })
     }
 

@@ -63,7 +63,8 @@ pub(crate) fn if_shown<T>(found: Result<T, PathError>) -> Result<Option<T>, Path
     }
 }
 
-/// The snapshots that show a directory, the oldest first.
+/// The snapshots that show a directory, the oldest first. The mount lists them in the order of the
+/// monitors' log. Their dates can have another order, because a clock may have been wrong.
 pub(super) fn snapshots_of(dir: &Dir) -> Result<Vec<Snapshot>, PathError> {
     let (snapdir, mut snapshots) = (snapdir(dir)?, Vec::new());
     for (name, _) in if_shown(dir.dir(&snapdir).and_then(|list| list.names()))?.unwrap_or_default()
@@ -71,7 +72,6 @@ pub(super) fn snapshots_of(dir: &Dir) -> Result<Vec<Snapshot>, PathError> {
         let name = name.to_string_lossy().into_owned();
         snapshots.extend(Snapshot::in_snapdir(dir, snapdir.clone(), name)?);
     }
-    snapshots.sort_by_key(|snapshot| snapshot.made);
     Ok(snapshots)
 }
 

@@ -43,8 +43,9 @@ fn state_at(tree: &Tree, volume: Volume, time: Timestamp) -> anyhow::Result<Stat
         return Ok(State::Empty);
     }
     let mut earlier = tree.snapshots(volume.id)?;
-    let first_later = earlier.iter().position(|snapshot| snapshot.time > time);
-    let next = earlier.drain(first_later.unwrap_or(earlier.len())..).next().map(State::Snapshot);
+    // The dates are out of order if a clock was wrong.
+    let last = earlier.iter().rposition(|snapshot| snapshot.time <= time);
+    let next = earlier.drain(last.map_or(0, |last| last + 1)..).next().map(State::Snapshot);
     let previous = earlier.pop().map(State::Snapshot);
     if let Some(next) = next
         && was_idle(tree, volume, (previous.clone().unwrap_or(State::Empty), next.clone()), time)?
