@@ -299,6 +299,19 @@ impl FileState {
         self.grant.holding()?.mtime
     }
 
+    /// Returns the ctime that programs see under the grant.
+    pub(crate) fn ctime(&self) -> Timestamp {
+        let saved = self.base.as_ref().map(|base| base.ctime);
+        let set = self.grant.holding().and_then(|it| it.attrs.as_ref()).map(|set| set.ctime);
+        saved.max(set).max(self.mtime()).unwrap_or_default()
+    }
+
+    /// Returns the time for a change that the monitors learn of later. They keep the later of two
+    /// ctimes, so only a time after the last change gives the file a new one.
+    pub(crate) fn next_change(&self, now: Timestamp) -> Timestamp {
+        now.max(self.ctime().next())
+    }
+
     pub(crate) fn set_mtime(&mut self, mtime: Option<Timestamp>) {
         if let Some(holding) = self.grant.holding_mut() {
             holding.mtime = mtime;
@@ -449,10 +462,7 @@ impl FileState {
         let grown = self.grant.holding().map_or(0, |holding| holding.grown);
         let stored = attr.stored + grown + dirty + frozen;
         attr.stored = stored.min(attr.size.next_multiple_of(BLOCK64));
-        if let Some(mtime) = self.mtime() {
-            attr.mtime = mtime;
-            attr.ctime = attr.ctime.max(mtime);
-        }
+        (attr.mtime, attr.ctime) = (self.mtime().unwrap_or(attr.mtime), self.ctime());
         attr.atime = self.accessed.map_or(attr.atime, |read| attr.atime.max(read));
         if !self.is_clean() {
             attr.md5 = None;

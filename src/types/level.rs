@@ -107,6 +107,9 @@ pub(crate) const COURTESY_LEVEL: u32 = 6;
 /// A change of owner needs no grant, unless the file has privileges to lose.
 pub(crate) const SET_OWNER_LEVEL: u32 = 6;
 
+/// A truncation, a hole punch or a clone sets the ctime even if that moves it back.
+pub(crate) const CTIME_LEVEL: u32 = 7;
+
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Levels {

@@ -92,7 +92,8 @@ impl Fs {
             sometimes!("attributes are set while a command is in flight");
             return None;
         }
-        let newer = HeldAttrs { ino: file.ino, changes, ctime: self.session.now() };
+        let newer =
+            HeldAttrs { ino: file.ino, changes, ctime: state.next_change(self.session.now()) };
         let dirty = &mut state.grant.holding_mut()?.attrs;
         *dirty = Some(Box::new(merged(dirty.as_deref(), newer)));
         if changes.mtime.is_some() {

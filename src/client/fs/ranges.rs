@@ -364,11 +364,9 @@ impl Fs {
         let size = file.state.lock().granted_size()?;
         let end = range.end.min(size);
         if range.start >= end {
-            // An evicted mount may have unsaved data in this range. Punching one block beyond the
-            // end raises the data version, which stops that mount from replaying the data.
-            let first = size.next_multiple_of(BLOCK64);
-            self.settle(file).await;
-            return self.punch_blocks(session, file, first..first + BLOCK64).await;
+            // An evicted mount may have unsaved data in this range. A new data version stops that
+            // mount from replaying the data.
+            return self.touch(session, file).await;
         }
         let first = range.start.next_multiple_of(BLOCK64);
         // The last block of the file counts as a whole block, however short it is.
@@ -395,6 +393,14 @@ impl Fs {
             self.content_op(session, file, op, resized).await?;
         }
         self.punch_blocks(session, file, first..last).await
+    }
+
+    /// Gives a file a new data version, mtime and ctime, by punching one block beyond its end. The
+    /// caller holds the file's `order` lock and grant.
+    pub(super) async fn touch(&self, session: SessionId, file: &Arc<File>) -> Result<(), Errno> {
+        let first = file.state.lock().granted_size()?.next_multiple_of(BLOCK64);
+        self.settle(file).await;
+        self.punch_blocks(session, file, first..first + BLOCK64).await
     }
 
     /// Makes the monitors remove whole blocks from a file that has no commits in flight.

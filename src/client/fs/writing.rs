@@ -13,11 +13,15 @@ use crate::client::core::losses::Effect;
 use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
 use crate::client::files::OpenFile;
-use crate::client::journal::requests::{Receipt, Step};
+use crate::client::journal::requests::{Receipt, Step, without_receipts};
 use crate::client::write::admission::{Admission, Demand, Earmark};
 use crate::env::sometimes;
+use crate::types::level::CTIME_LEVEL;
 use crate::types::limits::FILE_BYTES_MAX;
-use crate::types::{Errno, SessionId};
+use crate::types::{Errno, SessionId, Timestamp};
+
+/// A write's mtime may be this many seconds ahead of the clock, so that it follows the file's ctime.
+const AHEAD_MAX_S: i64 = 1;
 
 /// The source of a write.
 #[derive(Clone, Copy)]
@@ -103,6 +107,7 @@ impl Fs {
         let is_ready =
             state.may_use() && state.buffer.missing(&range, state.size()).next().is_none();
         if !is_ready
+            || self.has_future_ctime(&state)
             || open.has_missed_loss(&state)
             || !self.flusher.passes_throttle(&mut state, &range)
         {
@@ -127,6 +132,11 @@ impl Fs {
         self.must_be_writable()?;
         let offset = place.offset(file.state.lock().size());
         let range = range(offset, data)?;
+        if self.has_future_ctime(&file.state.lock()) {
+            sometimes!("a write meets a ctime in the future");
+            self.save_dirty_attrs(file).await?;
+            without_receipts(self.touch(session, file)).await?;
+        }
         let _earmark = self.earmark(file, &range).await?;
         // No other write can run, but the flusher may freeze a run whose blocks were buffered a
         // moment ago. The check for missing blocks and the write must therefore happen under one
@@ -152,6 +162,14 @@ impl Fs {
                 blocks.push((block, self.read_block(file, block).await?));
             }
         }
+    }
+
+    /// Returns true if the file's ctime must be moved back before a write, because it comes from a
+    /// clock that is or was ahead of this one.
+    fn has_future_ctime(&self, state: &FileState) -> bool {
+        let now = self.session.now();
+        let latest = Timestamp { seconds: now.seconds.saturating_add(AHEAD_MAX_S), ..now };
+        state.ctime() > latest && self.session.has_level(CTIME_LEVEL)
     }
 
     /// Waits for space for the blocks that a write may dirty. In a full volume, existing data may
@@ -209,7 +227,7 @@ impl Fs {
         state.buffer.write(offset, data, state.last_write);
         let size = state.size().max(offset + data.len() as u64);
         state.set_size(size);
-        state.set_mtime(Some(self.session.now()));
+        state.set_mtime(Some(state.next_change(self.session.now())));
         self.session.journal.write(file.ino, state, offset..offset + data.len() as u64);
         self.flusher.note(file, state, before);
     }

@@ -59,6 +59,7 @@ pub(crate) const AUDITED: &str = "a journal is audited";
 /// All other marks.
 pub(crate) const MARKS: &[&str] = &[
     "a write waits for the backlog",
+    "a write meets a ctime in the future",
     LEADS,
     UNFLUSHED,
     LEASE_EXPIRED,

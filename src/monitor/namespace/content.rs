@@ -16,7 +16,7 @@ use super::snapshot_view::Past;
 use super::snapshots;
 use super::txn::{Txn, get};
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::TAKE_OVER_LEVEL;
+use crate::types::level::{CTIME_LEVEL, TAKE_OVER_LEVEL};
 use crate::types::{DataVersion, Errno, Extent, Ino, SessionId, Timestamp, limits};
 use crate::wire::mutations::{CloneRange, Op, Reply};
 use crate::wire::queries::SnapshotId;
@@ -69,6 +69,21 @@ pub(super) fn changed(inode: &mut Inode, at: At, mtime: Option<Timestamp>) {
     }
 }
 
+/// Like [`changed`], for a call that is waiting for this command. No later change can have set the
+/// ctime, so a later ctime comes from a clock that is or was ahead, and is replaced.
+fn changed_now(
+    read: &dyn Read,
+    inode: &mut Inode,
+    at: At,
+    mtime: Option<Timestamp>,
+) -> Result<(), StoreError> {
+    changed(inode, at, mtime);
+    if level(read)? >= CTIME_LEVEL {
+        inode.ctime = mtime.unwrap_or(inode.ctime);
+    }
+    Ok(())
+}
+
 /// Sets the size and removes all data beyond it. An extent that crosses the new end is shortened,
 /// so zeros follow it if the file grows again.
 pub(super) fn truncate(
@@ -87,7 +102,7 @@ pub(super) fn truncate(
     let left = surgery.cut(ino, &mut inode, size, u64::MAX, Some(RECORDS_PER_STEP))?;
     surgery.finish()?;
     inode.size = left.unwrap_or(size);
-    changed(&mut inode, at, mtime);
+    changed_now(txn, &mut inode, at, mtime)?;
     txn.put(&keys::inode(ino), &inode);
     Ok(match left {
         Some(_) => Step::Partly,
@@ -119,7 +134,7 @@ pub(super) fn punch(
     let mut surgery = Surgery::new(txn, at);
     let left = surgery.cut(ino, &mut inode, offset, end, Some(RECORDS_PER_STEP))?;
     surgery.finish()?;
-    changed(&mut inode, at, Some(mtime));
+    changed_now(txn, &mut inode, at, Some(mtime))?;
     txn.put(&keys::inode(ino), &inode);
     Ok(match left {
         Some(_) => Step::Partly,
@@ -183,7 +198,7 @@ pub(super) fn clone(
         quota::check_bytes(txn, to.volume)?;
     }
     to.size = to.size.max(end);
-    changed(&mut to, at, Some(range.mtime));
+    changed_now(txn, &mut to, at, Some(range.mtime))?;
     txn.put(&keys::inode(range.to), &to);
     Ok(Reply::Inode(to.attr(range.to)))
 }
