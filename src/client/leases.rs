@@ -47,6 +47,12 @@ pub trait Kernel: Send + Sync {
     /// kernel reports a closed file asynchronously.
     fn hear_out(&self) -> BoxFuture<'static, ()>;
 
+    /// Resolves when the kernel has sent the changes that these processes or threads have made
+    /// through shared mappings. ID 0 stands for an unknown process.
+    fn write_back(&self, _pids: Vec<u32>) -> BoxFuture<'static, ()> {
+        std::future::ready(()).boxed()
+    }
+
     /// Makes the kernel evict those of these closed files that it merely caches. The others are
     /// reported to [`Fs::refers`](super::Fs::refers).
     fn forget_entirely(&self, closed: Vec<Ino>) -> BoxFuture<'static, ()>;

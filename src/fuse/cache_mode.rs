@@ -212,11 +212,21 @@ impl OpenFiles {
 
     /// Returns true if a program may have changed this file through a mapping.
     pub(super) fn may_be_mapped_for_writing(&self, ino: Ino) -> bool {
-        self.files.get(&ino).is_some_and(|file| file.any(|open| open.mode.read && open.mode.write))
+        self.files.get(&ino).is_some_and(OpenFile::may_be_mapped_for_writing)
+    }
+
+    /// Returns all files that a program may have changed through a mapping.
+    pub(super) fn mappable_for_writing(&self) -> Vec<Ino> {
+        let files = self.files.iter().filter(|(_, file)| file.may_be_mapped_for_writing());
+        files.map(|(ino, _)| *ino).collect()
     }
 }
 
 impl OpenFile {
+    fn may_be_mapped_for_writing(&self) -> bool {
+        self.any(|open| open.mode.read && open.mode.write)
+    }
+
     fn caching_of(&self, mode: OpenMode) -> Caching {
         let prefers_direct = !mode.read || mode.append || self.has_writer(Caching::Direct);
         if mode.write && prefers_direct && !self.has_writer(Caching::Cached) {

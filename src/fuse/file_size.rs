@@ -35,8 +35,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use fuser::INodeNo;
-
 use super::mount_state::Shared;
 use crate::env::task;
 use crate::types::{Attr, Ino};
@@ -51,21 +49,6 @@ impl Shared {
             // Every write fails then, and the truncation does too.
             Err(_) if self.fs.session.is_revoked() => {}
             Err(errno) => log::warn!("the size of inode {ino} is not known: {errno}"),
-        }
-    }
-
-    /// Writes back the changes that local programs have made to the file through mappings.
-    pub(super) async fn take_from_mappings(&self, node: INodeNo, ino: Ino) {
-        if !self.open_files.lock().may_be_mapped_for_writing(ino) {
-            return;
-        }
-        // The kernel writes dirty pages back before it drops them.
-        let notifier = Arc::clone(&self.notifier);
-        let taken = task::blocking(move || notifier.inval_inode(node, 0, 0)).await;
-        if let Err(error) = taken.map_err(io::Error::other).and_then(|taken| taken) {
-            log::warn!(
-                "changes to memory mappings of inode {ino} may become visible late: {error}"
-            );
         }
     }
 

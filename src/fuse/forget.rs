@@ -107,6 +107,13 @@ impl Kernel for Caches {
         .boxed()
     }
 
+    fn write_back(&self, pids: Vec<u32>) -> BoxFuture<'static, ()> {
+        match self.mine.upgrade() {
+            Some(mine) => async move { mine.take_from_processes(pids).await }.boxed(),
+            None => std::future::ready(()).boxed(),
+        }
+    }
+
     fn forget_entirely(&self, closed: Vec<Ino>) -> BoxFuture<'static, ()> {
         let Some(mine) = self.mine.upgrade() else {
             return std::future::ready(()).boxed();

@@ -88,6 +88,7 @@ mod invalidate;
 mod leftovers;
 mod listings;
 mod locks;
+mod mappings;
 pub(crate) mod metrics;
 mod mount;
 mod mount_state;

@@ -15,6 +15,7 @@ use crate::common::cluster::{Cluster, send, success};
 use crate::common::daemons::Mount;
 use crate::common::runner::{long, tests};
 use crate::common::{stays, wait_for};
+use crate::posix::calls::Mapping;
 
 /// How long somebody may wait for a lock that is free, on a busy machine.
 const SOON: Duration = Duration::from_secs(10);
@@ -23,6 +24,7 @@ tests![
     locks_of_one_mount_hold_on_the_other: Quick,
     locks_outlive_leaders_and_end_with_their_mount: Waits,
     closing_a_file_releases_its_locks_at_once,
+    the_next_holder_sees_what_was_written_through_a_mapping,
     a_lock_waiter_can_be_killed_while_the_monitor_hangs,
 ];
 
@@ -40,6 +42,39 @@ fn locks_of_one_mount_hold_on_the_other() {
     counting_loses_nothing(files, 40, || {});
     cluster.sync();
     cluster.assert_clean();
+}
+
+/// Runs of several turns get a lock delegation, and single turns unlock at the monitors.
+fn the_next_holder_sees_what_was_written_through_a_mapping() {
+    type UnderLock = fn(&Path, &File, &mut dyn FnMut());
+    let by_fcntl: UnderLock = |_, file, work| {
+        fcntl(file, libc::F_SETLKW, libc::F_WRLCK, (0, 0)).expect("locked");
+        work();
+        set(file, libc::F_UNLCK, (0, 0)).expect("unlocked");
+    };
+    let by_closing: UnderLock = |dir, _, work| {
+        let lock = open(&dir.join("lock"));
+        flock(&lock, libc::LOCK_EX).expect("locked");
+        work();
+    };
+    let mut cluster = Cluster::new(3, 2, 1);
+    let mounts = [cluster.mnt(), cluster.add_mount()];
+    for (name, under_lock) in [("same file", by_fcntl), ("lock file", by_closing)] {
+        std::fs::write(mounts[0].join(name), [0; 4096]).expect("written");
+        let files = mounts.each_ref().map(|mount| open(&mount.join(name)));
+        let map = |file| Mapping::of(file, 4096, libc::MAP_SHARED).expect("mapped");
+        let (mappings, mut count) = (files.each_ref().map(map), 0);
+        for (run, turns) in [8, 8, 1, 1, 1, 1, 8, 1].into_iter().enumerate() {
+            let (side, mapping) = (run % 2, &mappings[run % 2]);
+            for _ in 0..turns {
+                under_lock(&mounts[side], &files[side], &mut || {
+                    assert_eq!(mapping.bytes(0, 1), [count], "{name}, run {run}");
+                    count += 1;
+                    mapping.write(0, &[count]);
+                });
+            }
+        }
+    }
 }
 
 fn open(path: &Path) -> File {

@@ -12,12 +12,14 @@
 //!
 //! [`FileLocks::delegation`] is locked while a request or a return is in flight. Lock calls wait
 //! for it, and so does a recall that has overtaken the reply. A return needs neither the file's
-//! turn nor the queue of deferred operations, because both can wait for other mounts.
+//! turn nor the queue of deferred operations, because both can wait for other mounts. It waits
+//! only for [`mappings`](super::mappings), whose grants never depend on a lock.
 //!
 //! A program never waits for a lock under a delegation, so the leader sees every queue and every
 //! deadlock.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 
 use futures::future::join_all;
 
@@ -39,6 +41,8 @@ impl Locks {
             && self.demand.lock().note_exclusive(steps[0].ino, self.session.monotonic())
             && steps.len() == 1
             && self.session.has_level(LOCK_DELEGATIONS_LEVEL)
+            // A return waits for mapped pages, which the kernel cannot send during a handover's pause.
+            && !self.session.leases.is_leaving.load(SeqCst)
     }
 
     /// Sends a lock request, and asks for the delegation if it succeeds. Returns the lock's reply.
@@ -97,7 +101,7 @@ impl Locks {
                 return Some(outcome);
             }
         }
-        self.send_return(ino, delegation.take()?).await;
+        self.send_return((ino, file), delegation.take()?).await;
         None
     }
 
@@ -132,7 +136,7 @@ impl Locks {
             let Some(file) = locks.find(ino) else { return };
             let mut delegation = file.delegation.lock().await;
             if let Some(delegated) = delegation.take() {
-                locks.send_return(ino, delegated).await;
+                locks.send_return((ino, &file), delegated).await;
             }
             drop(delegation);
             drop(file);
@@ -155,7 +159,9 @@ impl Locks {
             let in_flight = Arc::clone(&file.delegation).lock_owned().await;
             let locks = Arc::clone(self);
             task::spawn(async move {
-                locks.send_return(ino, delegated).await;
+                // The dead process has taken the holders' IDs with it.
+                file.callers.lock().note(0);
+                locks.send_return((ino, &file), delegated).await;
                 drop((in_flight, file));
                 locks.tidy(ino);
             });
@@ -174,8 +180,10 @@ impl Locks {
     }
 
     /// The caller must not cancel this.
-    async fn send_return(&self, ino: Ino, DelegatedLocks { session, table }: DelegatedLocks) {
+    async fn send_return(&self, (ino, file): (Ino, &FileLocks), delegated: DelegatedLocks) {
+        let DelegatedLocks { session, table } = delegated;
         sometimes!("a lock delegation is returned");
+        self.write_mappings_back(file, session).await;
         self.demand.lock().back_off(ino, self.session.monotonic());
         let locks = table.requests(ino).map(|(_, lock)| lock).collect();
         let (ops, asking) = (vec![Op::ReturnLocks { ino, locks }], self.session.leases.ask());

@@ -23,11 +23,14 @@
 //! **Lost locks.** When the session ends, the mount tries to get its locks back ([`outage`]). If it
 //! cannot, every handle through which a lock was taken fails with EIO until it is closed, as on NFS.
 //!
+//! Before a lock leaves this mount, the kernel writes its holders' [`mappings`] back.
+//!
 //! Under a [`delegation`], this mount decides a file's locks itself. [`wal`] has the special rules
 //! for SQLite databases in WAL mode.
 
 mod delegation;
 mod holders;
+mod mappings;
 mod outage;
 mod rows;
 mod waits;
@@ -41,10 +44,12 @@ use futures::future::{Either, ready};
 use tokio::runtime;
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
+use self::mappings::Callers;
 use self::rows::{ClosedOwner, Undo};
 use self::waits::{Waiter, Waits};
 use self::wal::{Verdict, WalGuard};
 use super::files::Files;
+use super::fs::Requester;
 use super::fs::args::Handle;
 use super::mutex::{Mutex, rank};
 use super::session::{Session, refused_after_loss};
@@ -82,6 +87,7 @@ struct FileLocks {
     own: Mutex<OwnLocks, { rank::OWN_LOCKS }>,
     /// Each owner's latest process, and the time of its request. Lock this after `own`.
     takers: Mutex<HashMap<(LockKind, LockOwner), (u32, Duration)>>,
+    callers: Mutex<Callers>,
     /// Held while a change is in flight to the monitors.
     order: Arc<tokio::sync::Mutex<()>>,
     /// The number of running releases that were caused by closing the file.
@@ -185,6 +191,7 @@ impl Locks {
         let Some(file) = self.find(ino) else {
             return self.session.journal.remove::<ClosedOwner>(row);
         };
+        file.callers.lock().note(Requester::current().thread);
         self.record_close(row, ino, owner);
         self.release_owner(file, row, ClosedOwner(ino, owner)).await;
     }
@@ -308,6 +315,9 @@ impl Locks {
     ) -> Result<Attempt, Errno> {
         let file = Arc::clone(self.table.lock().entry(request.ino).or_default());
         let turn = Arc::clone(&file.order).lock_owned().await;
+        // The kernel names no process in an unlock.
+        let caller = if request.mode.is_some() { request.pid } else { Requester::current().thread };
+        file.callers.lock().note(caller);
         if file.own.lock().is_met(&request) {
             // This answer comes from memory, so the lock must still be ours.
             self.session.wait_for_grant_term().await;
@@ -394,10 +404,16 @@ impl Locks {
         let (ino, wants_delegation) = (steps[0].ino, self.wants_delegation(steps));
         let _changing = self.changing.subscribe();
         let oldest_op = self.session.deferred.lock().oldest();
-        self.note_ended(ino, session, &file.own.lock().ended_by(steps), oldest_op);
+        let ended = file.own.lock().ended_by(steps);
+        self.note_ended(ino, session, &ended, oldest_op);
         let decided = self.change_delegated(file, (session, handle), steps, ticket.is_some());
         if let Some(outcome) = decided.await {
             return outcome;
+        }
+        if !ended.is_empty() {
+            self.write_mappings_back(file, session).await;
+            // The pages were written under these locks, so a replay of them depends on the locks.
+            self.note_ended(ino, session, &ended, oldest_op);
         }
         let set = |request: &LockRequest| {
             let ticket = ticket.filter(|_| request.mode.is_some());

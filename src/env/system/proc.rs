@@ -66,6 +66,21 @@ pub(crate) fn bytes_read(id: impl Display) -> Option<u64> {
     field(&fs::read_to_string(dir(id).join("io")).ok()?, "rchar")?.parse().ok()
 }
 
+/// Returns the inode numbers of the files on `device` (`MAJOR:MINOR`) of which a process or thread
+/// has a shared, writable mapping. Returns `None` if it is gone or may not be examined.
+pub(crate) fn mapped_for_writing(id: impl Display, device: &str) -> Option<Vec<u64>> {
+    let (major, minor) = device.split_once(':')?;
+    let device = format!("{:02x}:{:02x}", major.parse::<u32>().ok()?, minor.parse::<u32>().ok()?);
+    let inode = |line: &str| {
+        let fields = Vec::from_iter(line.split_ascii_whitespace().take(5));
+        let [_, access, _, on, inode] = fields[..] else { return None };
+        (access.contains('w') && access.ends_with('s') && on == device)
+            .then(|| inode.parse().ok())?
+    };
+    let maps = fs::read(dir(id).join("maps")).ok()?;
+    Some(String::from_utf8_lossy(&maps).lines().filter_map(inode).collect())
+}
+
 /// Returns a value from a file with lines of the form `Name: value`, such as `status` or `io`.
 pub(crate) fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
