@@ -215,7 +215,7 @@ impl<'a> File<'a> {
         };
         let wrong = |(register, calls): (usize, &Vec<(Span, Call)>)| {
             let judged = calls.iter().filter(|call| !is_torn(call, calls) && !is_excused(call));
-            let calls = Vec::from_iter(judged.cloned());
+            let calls = Vec::from_iter(judged.map(|call| with_pending_changes(call, calls)));
             let (span, call) = unexplained(Register::new(0), &calls, &fates)?;
             Some((span.ended, register, call.clone()))
         };
@@ -637,6 +637,17 @@ fn path_in_snapshot(mount: &Mount, snapshot: &str) -> Vec<String> {
     [mount.setup.snapdir(), snapshot, NAME].map(str::to_owned).into()
 }
 
+/// A snapshot may show a change whose call has not returned yet, and which its own mount therefore
+/// does not show yet. Such a snapshot counts as lasting until that call returns.
+fn with_pending_changes((span, call): &(Span, Call), calls: &[(Span, Call)]) -> (Span, Call) {
+    let Call::Snapshot { values, .. } = call else { return (*span, call.clone()) };
+    let is_shown = |(other, call): &&(Span, Call)| {
+        matches!(call, Call::Write(value) if values.contains(value)) && other.overlaps(*span)
+    };
+    let ends = calls.iter().filter(is_shown).map(|(change, _)| change.ended);
+    (Span { ended: ends.fold(span.ended, Ord::max), ..*span }, call.clone())
+}
+
 /// A read may see a part of a change that is in progress, because only single blocks are atomic.
 fn is_torn((span, call): &(Span, Call), calls: &[(Span, Call)]) -> bool {
     let (Call::Read(values) | Call::Snapshot { values, .. }) = call else { return false };
@@ -644,4 +655,24 @@ fn is_torn((span, call): &(Span, Call), calls: &[(Span, Call)]) -> bool {
         matches!(call, Call::Write(value) if values.contains(value)) && other.overlaps(*span)
     };
     values.len() > 1 && !values.contains(&u64::MAX) && calls.iter().any(overlaps)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::models::span;
+
+    #[test]
+    fn a_snapshot_may_be_ahead_of_a_mount_only_while_the_change_is_in_progress() {
+        let is_explained = |change_ends| {
+            let calls = [
+                (span(2, 1, 0, 3), Call::Snapshot { values: [5].into(), is_complete: true }),
+                (span(1, 1, 1, change_ends), Call::Write(5)),
+                (span(1, 1, 5, 6), Call::Read([0].into())),
+            ];
+            let judged = calls.each_ref().map(|call| with_pending_changes(call, &calls));
+            unexplained(Register::new(0), &judged, &|_, _| Fate::Intact).is_none()
+        };
+        assert!(is_explained(7) && !is_explained(4));
+    }
 }

@@ -395,7 +395,7 @@ impl std::fmt::Debug for Content {
 }
 
 /// Returns the inode at this path below `ino`.
-async fn resolve(fs: &Fs, mut ino: Ino, path: Vec<String>) -> Result<Ino, Errno> {
+pub(super) async fn resolve(fs: &Fs, mut ino: Ino, path: Vec<String>) -> Result<Ino, Errno> {
     for name in path {
         ino = fs.lookup(ino, name.as_bytes()).await?.ino;
     }

@@ -6,11 +6,16 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::harness::{Client, READ_WRITE, soon, until, waits};
+use super::tap::{Stage, is_commit, ops};
 use super::wal::byte;
 use crate::client::fs::Lock;
 use crate::sim::faults::{Fault, Kind};
+use crate::sim::programs::resolve;
 use crate::types::LockMode::Exclusive;
-use crate::types::{Errno, Ino};
+use crate::types::{Errno, Ino, VolumeChanges};
+use crate::wire::admin;
+use crate::wire::metadata::Request;
+use crate::wire::mutations::Op;
 
 stories! { two_mounts_share_a_file:
     a_lease_does_not_open_a_file_that_only_another_mount_keeps,
@@ -19,6 +24,38 @@ stories! { two_mounts_share_a_file:
     two_busy_writers_let_a_reader_in,
     a_recall_skips_the_page_of_a_waiting_write_but_a_read_does_not,
     a_directory_is_contended_only_just_after_another_mounts_change,
+    a_snapshot_may_show_a_truncation_before_its_call_returns,
+}
+
+/// A snapshot recalls only the grants that are older than its request.
+async fn a_snapshot_may_show_a_truncation_before_its_call_returns(client: &Client<'_>) {
+    let dir = client.volume(VolumeChanges::default()).await;
+    let (ino, handle) = client.create_in(dir, "file").await;
+    client.write(handle, 0, &[1; 20_000]).await;
+    client.close(ino, handle).await;
+    let slow = client.successor().await;
+    let (_, unsaved) = slow.create_in(dir, "unsaved").await;
+    let commit = slow.tap.hold(Stage::Request, is_commit);
+    slow.write(unsaved, 0, b"this delays the snapshot").await;
+    let request = admin::Request::CreateSnapshot { directory: dir, name: "early".to_owned() };
+    let mut snapshot = Box::pin(client.administer(request));
+    waits(&mut snapshot).await;
+
+    let handle = client.open(ino).await;
+    client.write(handle, 19_000, b"this takes the grant").await;
+    let is_cut = |call: &Request| ops(call).any(|op| matches!(op, Op::Truncate { .. }));
+    let reply = client.tap.hold(Stage::Reply, is_cut);
+    let size = async |ino| client.fs.getattr(ino).await.unwrap().size;
+    let meanwhile = async {
+        let _reply = reply.await;
+        drop(commit.await);
+        snapshot.await;
+        let path = [".snapshot", "early", "file"].map(str::to_owned).into();
+        let old = resolve(&slow.fs, dir, path).await.unwrap();
+        assert_eq!((slow.fs.getattr(old).await.unwrap().size, size(ino).await), (4096, 20_000));
+    };
+    assert_eq!(tokio::join!(client.truncate(ino, 4096), meanwhile).0, Ok(4096));
+    assert_eq!(size(ino).await, 4096);
 }
 
 async fn a_lease_does_not_open_a_file_that_only_another_mount_keeps(client: &Client<'_>) {
