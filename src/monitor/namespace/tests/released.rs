@@ -23,15 +23,17 @@ struct Release {
     of_crowd: u64,
 }
 
-const RELEASES: [Release; 4] = [
+const RELEASES: [Release; 5] = [
     Release { level: 2, of_model: 0xa993_db58_5a81_4db5, of_crowd: 0x5bb8_577d_4b69_b091 },
     Release { level: 3, of_model: 0xa0c0_34f2_a39c_d634, of_crowd: 0xfae1_4e05_afb7_c07c },
     Release { level: 4, of_model: 0xaf0e_4e9f_e667_5a22, of_crowd: 0x1251_8062_82d4_2697 },
     Release { level: 5, of_model: 0x3c4c_ac9c_a4a5_566a, of_crowd: 0x0dd3_2283_91d8_ca7a },
+    Release { level: 6, of_model: 0x8c78_489c_5059_052d, of_crowd: 0xfe77_1a8e_5269_9246 },
 ];
 
-/// The fingerprints of the log with snapshots, at levels 3 to 5.
-const OF_HISTORY: [u64; 3] = [0x640e_8741_f948_5741, 0x3412_21a7_da55_5292, 0x8ed5_49ae_5a36_0235];
+/// The fingerprints of the log with snapshots, from level 3 on.
+const OF_HISTORY: [u64; 4] =
+    [0x640e_8741_f948_5741, 0x3412_21a7_da55_5292, 0x8ed5_49ae_5a36_0235, 0xf027_d770_75e4_a0c0];
 
 fn released(level: u32) -> Program {
     Program { release: "0.1.0".to_owned(), level }
@@ -75,7 +77,7 @@ fn random_actions_write_the_same_state_as_in_each_release() {
 
 #[test]
 fn snapshots_keep_the_same_records_as_in_each_release() {
-    let found = [3, 4, 5].map(of_history);
+    let found = [3, 4, 5, 6].map(of_history);
     assert_eq!(found, OF_HISTORY, "{found:#x?}");
 }
 
