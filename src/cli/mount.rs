@@ -16,8 +16,9 @@ pub(super) const EXIT_FAILURE: u8 = 32;
 /// The process moves to the background once the mount is ready. Unmount it with `umount DIRECTORY`.
 ///
 /// Options (-o): config=DIR (the client configuration; otherwise --cluster, OKAPIFS_CLUSTER or
-/// /etc/okapifs), ro, bg (keep trying in the background if the cluster is unreachable), nosuid,
-/// nodev, noexec, noatime, nonempty, sync_on_close (closing a file waits until it is durable),
+/// /etc/okapifs), ro, bg (keep trying in the background if the cluster is unreachable), noexec,
+/// noatime, nonempty, allow_suid and allow_dev (honour setuid programs and devices, which root on
+/// any client can create), sync_on_close (closing a file waits until it is durable),
 /// dirsync (changes of names and attributes wait until they are durable), sync (writes do too),
 /// fsync_dir=names (an fsync of a directory does not wait for the data of files),
 /// inode32 (for 32-bit programs), idmap (allow idmapped mounts, for containers),

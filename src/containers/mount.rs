@@ -147,7 +147,7 @@ impl Mount {
         // An engine may have left empty directories here while nothing was mounted. Containers in
         // user namespaces need `idmap`, which cannot be added later.
         command
-            .args(["-o", "nodev,nonempty,idmap"])
+            .args(["-o", "nonempty,idmap"])
             .args(self.options.iter().flat_map(|list| ["-o", list]));
         command.arg("--").arg(format!("{}:{subtree}", cluster.monitors.join(","))).arg(self.path());
         let cgroups = Arc::clone(&self.cgroups);

@@ -96,8 +96,17 @@ pub struct MountOptions {
 }
 
 /// The flags of mount(2), parsed from the option names of mount(8).
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MountFlags(libc::c_ulong);
+
+const UNPRIVILEGED: libc::c_ulong = libc::MS_NOSUID | libc::MS_NODEV;
+
+/// Root on any client can store a setuid program or a device, so other machines must not trust them.
+impl Default for MountFlags {
+    fn default() -> Self {
+        Self(UNPRIVILEGED)
+    }
+}
 
 /// The outcome of an unmount.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -285,16 +294,16 @@ impl MountFlags {
     /// Applies a mount(8) option such as `ro` or `nosuid`. Returns false if the option is not a
     /// flag of mount(2). Later options win, so an `exec` after `user` allows execution.
     pub fn set(&mut self, option: &str) -> bool {
-        const UNPRIVILEGED: libc::c_ulong = libc::MS_NOSUID | libc::MS_NODEV;
         let (flags, on) = match option {
             "defaults" => (0, true),
             "idmap" => (IDMAP, true),
             "ro" => (libc::MS_RDONLY, true),
             "rw" => (libc::MS_RDONLY, false),
             "nosuid" => (libc::MS_NOSUID, true),
-            "suid" => (libc::MS_NOSUID, false),
+            // mount(8) does not pass `suid` and `dev` on to a helper, so they have other names too.
+            "suid" | "allow_suid" => (libc::MS_NOSUID, false),
             "nodev" => (libc::MS_NODEV, true),
-            "dev" => (libc::MS_NODEV, false),
+            "dev" | "allow_dev" => (libc::MS_NODEV, false),
             "noexec" => (libc::MS_NOEXEC, true),
             "exec" => (libc::MS_NOEXEC, false),
             "noatime" => (libc::MS_NOATIME, true),
@@ -324,7 +333,7 @@ impl MountFlags {
     /// The flags that `/proc/self/mountinfo` shows for a mount and for its filesystem.
     fn shown(mount: &str, filesystem: &str) -> Self {
         let [mount, filesystem] = [mount, filesystem].map(|options| {
-            let mut flags = Self::default();
+            let mut flags = Self(0);
             for option in options.split(',') {
                 flags.set(option);
             }
@@ -626,7 +635,8 @@ mod tests {
 
     #[test]
     fn later_flags_win() {
-        assert_eq!(flags("defaults,rw,suid,async"), MountFlags::default());
+        assert_eq!(flags("defaults,rw,suid,nosuid,async"), MountFlags::default());
+        assert_eq!(flags("allow_suid,allow_dev"), flags("suid,dev"));
         assert!(flags("rw,ro").is_read_only() && !flags("ro,rw").is_read_only());
         assert_eq!(flags("user"), flags("nosuid,nodev,noexec"));
         assert_eq!(flags("user,exec"), flags("owner"));
@@ -635,7 +645,7 @@ mod tests {
     #[test]
     fn flags_are_read_back_from_the_mount_table() {
         let shown = MountFlags::shown("ro,nosuid,noexec", "ro,sync,user_id=0,allow_other");
-        assert_eq!(shown, flags("ro,nosuid,noexec,sync"));
+        assert_eq!(shown, flags("ro,nosuid,dev,noexec,sync"));
         assert!(MountFlags::shown("rw", "ro").is_read_only());
         let bound = MountFlags::shown("ro", "rw");
         assert_eq!(bound.of_mount(), MountAttrFlags::MOUNT_ATTR_RDONLY);

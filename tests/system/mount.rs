@@ -411,6 +411,10 @@ fn mount_and_fstab_work() {
         mount -o remount,ro "$AT"
         if touch "$AT/other" 2> /dev/null; then echo "not read-only"; exit 1; fi
         mount -o remount,rw "$AT"
+        distrusts() { findmnt -n -o VFS-OPTIONS -M "$AT" | grep -oE 'no(suid|dev)' | xargs; }
+        test "$(distrusts)" = "nosuid nodev"
+        mount -o remount,allow_suid "$AT"
+        test "$(distrusts)" = nodev
         echo "written last" > "$AT/last"
         umount "$AT"
         test "$(cat "$MNT/last")" = "written last"
@@ -440,7 +444,8 @@ fn mount_and_fstab_work() {
         : > "$SBIN/hold"
         umount "$AT"
         test "$(cat "$AT/early")" = early
-        mount -s -o "config=$CONFIG,run_dir=$SBIN,nonsense" -t okapifs "$SOURCE" "$AT"
+        mount -s -o "config=$CONFIG,run_dir=$SBIN,nonsense,allow_dev" -t okapifs "$SOURCE" "$AT"
+        test "$(distrusts)" = nosuid
         umount "$AT"
         # At boot, the configuration may be on a disk that is unlocked later.
         printf '#!/bin/sh\necho starting\n' > "$SBIN/systemctl"

@@ -13,6 +13,7 @@ use rustix::fs::{FallocateFlags, fallocate, fgetxattr};
 
 use crate::common::cluster::{Cluster, OKAPIFS, is_stopped, send, success, text};
 use crate::common::daemons::Mount;
+use crate::common::mounts::{shell, shell_as};
 use crate::common::runner::{skip, tests};
 use crate::common::{stays, wait_for};
 
@@ -22,6 +23,7 @@ const A_WHILE: Duration = Duration::from_millis(300);
 tests![
     a_replaced_mount_keeps_its_options,
     a_read_only_mount_can_be_remounted_writable,
+    setuid_programs_and_devices_work_only_where_they_are_allowed: Quick,
     synchronous_changes_wait_for_the_monitors,
     an_nfs_server_with_delegations_causes_one_warning,
     a_replaced_mount_repeats_no_metric,
@@ -56,6 +58,16 @@ fn options_are_kept(mut cluster: Cluster) {
         }
         remount(&at, "rw");
         fs::write(at.join("file"), "").expect("it is writable again");
+    }
+}
+
+fn setuid_programs_and_devices_work_only_where_they_are_allowed() {
+    let mut cluster = Cluster::new(3, 2, 1);
+    let trusting = cluster.mount_root_with("allow_suid,allow_dev");
+    shell(&trusting, "install -m 4755 /usr/bin/id id; mknod -m 666 zero c 1 5");
+    for (at, expected) in [(cluster.mnt(), "1000\n0\n"), (trusting, "0\n4\n")] {
+        let output = shell_as(1000, &[1000], &at, "./id -u; head -c 4 zero | wc -c");
+        assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{}", text(&output));
     }
 }
 

@@ -13,6 +13,8 @@ const SINGLE_NODE_MULTI_WRITER: i32 = 7;
 
 pub(super) struct Access {
     pub(super) flags: MountAttrFlags,
+    /// Setuid programs work, although they do not on the driver's own mount.
+    pub(super) allows_suid: bool,
     /// The volume may be published at only one path on this node.
     pub(super) is_exclusive: bool,
     /// The pod's `fsGroup`.
@@ -41,14 +43,20 @@ impl Access {
             MountAttrFlags::MOUNT_ATTR_RDONLY,
             matches!(mode, SINGLE_NODE_READER_ONLY | MULTI_NODE_READER_ONLY),
         );
+        let mut allows_suid = false;
         for option in mount.mount_flags.iter().flat_map(|list| list.split(',')) {
+            if option == "allow_suid" {
+                allows_suid = true;
+                continue;
+            }
             // The specification says that these options may contain secrets.
             let name = option.split('=').next().unwrap_or_default();
-            flags |= flag(option).ok_or_else(|| format!("the mount option {name:?} is not supported for a single volume: use ro, noexec, nosuid or nodev"))?;
+            flags |= flag(option).ok_or_else(|| format!("the mount option {name:?} is not supported for a single volume: use ro, noexec or allow_suid"))?;
         }
         let group = Some(&mount.volume_mount_group).filter(|group| !group.is_empty());
         Ok(Self {
             flags,
+            allows_suid,
             is_exclusive: matches!(
                 mode,
                 SINGLE_NODE_WRITER | SINGLE_NODE_READER_ONLY | SINGLE_NODE_SINGLE_WRITER

@@ -10,11 +10,12 @@ use rustix::mount::{
     open_tree, unmount,
 };
 
+use super::access::Access;
 use crate::env::system::beneath::Dir;
 use crate::fuse::{self, MountEntry};
 
 /// Mounts `dir` on `target`, with its flags already set. Replaces an older mount there.
-pub(super) fn attach(dir: &Dir, target: &Path, flags: MountAttrFlags) -> io::Result<()> {
+pub(super) fn attach(dir: &Dir, target: &Path, access: &Access) -> io::Result<()> {
     let tree = open_tree(
         dir,
         "",
@@ -22,7 +23,7 @@ pub(super) fn attach(dir: &Dir, target: &Path, flags: MountAttrFlags) -> io::Res
             | OpenTreeFlags::OPEN_TREE_CLOEXEC
             | OpenTreeFlags::AT_EMPTY_PATH,
     )?;
-    set_flags(&tree, flags)?;
+    set_flags(&tree, access)?;
     if fuse::mounted_at(target)?.is_some() {
         return replace(&tree, target);
     }
@@ -78,10 +79,13 @@ fn unmount_top(target: &Path) -> io::Result<()> {
 }
 
 /// Also makes the mount private, so that a mount inside one pod's volume reaches no other pod.
-fn set_flags(tree: &OwnedFd, flags: MountAttrFlags) -> io::Result<()> {
+fn set_flags(tree: &OwnedFd, access: &Access) -> io::Result<()> {
+    // The driver's mount keeps its flags through an upgrade, so it may lack `nosuid`.
+    let mut set = MountAttrFlags::MOUNT_ATTR_NODEV;
+    set.set(MountAttrFlags::MOUNT_ATTR_NOSUID, !access.allows_suid);
     let attributes = libc::mount_attr {
-        attr_set: flags.bits().into(),
-        attr_clr: 0,
+        attr_set: (set | access.flags).bits().into(),
+        attr_clr: MountAttrFlags::MOUNT_ATTR_NOSUID.bits().into(),
         propagation: MountPropagationFlags::PRIVATE.bits().into(),
         userns_fd: 0,
     };

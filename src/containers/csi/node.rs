@@ -161,7 +161,7 @@ fn bind_to(dir: &Dir, id: &str, target: &Path, access: &Access) -> Result<(), St
     if let Some(group) = access.group.filter(|_| !access.is_read_only() && !is_static(id)) {
         give_to_group(dir, group).map_err(Error::from)?;
     }
-    bind::attach(dir, target, access.flags).map_err(|error| {
+    bind::attach(dir, target, access).map_err(|error| {
         Status::internal(format!("{id} cannot be mounted on {}: {error}", target.display()))
     })
 }

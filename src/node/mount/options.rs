@@ -109,6 +109,8 @@ pub(crate) const TABLE: &[(&str, Enforcer, Syntax)] = &[
     ("suid", Kernel, Flag),
     ("nodev", Kernel, Flag),
     ("dev", Kernel, Flag),
+    ("allow_suid", Kernel, Flag),
+    ("allow_dev", Kernel, Flag),
     ("noexec", Kernel, Flag),
     ("exec", Kernel, Flag),
     ("nosymfollow", Kernel, Flag),
@@ -396,7 +398,7 @@ mod tests {
                 Value(_) | Checked(_) => "=1G",
                 _ => "",
             };
-            let pairs = ["", "ro,user,nosymfollow,noatime,sync"]
+            let pairs = ["", "suid,dev", "ro,user,nosymfollow,noatime,sync"]
                 .map(|before| (parse(before.into()), parse(format!("{before},{name}{value}"))));
             let reaches_client = pairs.iter().any(|(old, new)| of_client(old) != of_client(new));
             assert_eq!(reaches_client, *enforcer == Client, "{name}");

@@ -205,6 +205,16 @@ fn publication(driver: &Driver) {
     }
     driver.0.run(2, "dd if=/dev/zero of=/mnt/one/file bs=1M count=1 conv=fsync");
     driver.0.fails(2, "rm /mnt/two/file", "Read-only");
+    let allow_suid = |request: &mut NodePublishVolumeRequest| {
+        let mount = request.volume_capability.as_mut().and_then(|it| it.mount.as_mut());
+        mount.expect("it is a filesystem").mount_flags.push("allow_suid".to_owned());
+    };
+    assert_eq!(driver.publish("a", "/mnt/trusted", allow_suid), Ok(()));
+    for (path, expected) in [("/mnt/one", "nosuid nodev"), ("/mnt/trusted", "nodev")] {
+        let flags = format!("grep ' {path} ' /proc/mounts | grep -oE 'no(suid|dev)' | xargs");
+        assert_eq!(driver.0.run(2, &flags), expected);
+    }
+    assert_eq!(driver.unpublish("a", "/mnt/trusted"), Ok(()));
 
     let usage = |id, path| {
         driver

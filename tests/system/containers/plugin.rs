@@ -45,6 +45,9 @@ fn the_podman_manual_leads_to_a_shared_volume() {
 
 fn only_the_last_user_deletes_a_volume(engine: &str) {
     let site = with_volume(engine);
+    let mounts =
+        format!("{engine} run --rm --network none -v photos:/photos busybox cat /proc/mounts");
+    site.run(2, &format!("{mounts} | grep ' /photos .*nosuid,nodev'"));
     site.fails(
         2,
         &format!("{engine} volume create --driver okapifs -o siez=1G other"),
