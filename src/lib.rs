@@ -50,8 +50,7 @@
 //!
 //! OkapiFS is a program, not a library. The public modules exist for `main.rs`, the tests and the
 //! benchmarks, and are hidden from the documentation: read them with `cargo doc
-//! --document-private-items`. New items are crate-private. An item that a release made public keeps
-//! its path and signature, if necessary through a hidden alias.
+//! --document-private-items`. All other items are crate-private, and any item may change.
 
 pub mod cli;
 #[doc(hidden)]

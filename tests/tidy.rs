@@ -402,3 +402,43 @@ fn nothing_is_left_to_be_done() {
     }
     none(problems);
 }
+
+/// A running cluster is upgraded only from the previous release, so other code has no use for more.
+#[test]
+fn only_migrations_and_their_tests_name_older_releases() {
+    let allowed = [
+        "src/monitor/migrations/",
+        "src/monitor/namespace/tests/released.rs",
+        "tests/system/released.rs",
+        "tests/system/older_release.rs",
+        "docs/internals/formats.md",
+        "docs/upgrading.md",
+        "CHANGELOG.md",
+    ];
+    let oldest = okapifs::types::Levels::OURS.oldest;
+    // Version 0.N.0 introduced level N + 2.
+    let mut names = Vec::from_iter((1..oldest - 2).map(|minor| format!("0.{minor}.0")));
+    for prefix in ["level ", "levels ", "level_", "level(", "level: some(", "held_at("] {
+        names.extend((1..oldest).map(|level| format!("{prefix}{level}")));
+    }
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let (mut files, mut texts) = (Vec::new(), manual::pages());
+    ["src", "tests", "benches"].iter().for_each(|dir| collect(&root.join(dir), &mut files));
+    texts.extend(files.iter().map(|file| {
+        let path = file.strip_prefix(root).expect("below the root").display().to_string();
+        (path, fs::read_to_string(file).expect("source files are text"))
+    }));
+    texts.retain(|(path, _)| !allowed.iter().any(|prefix| path.starts_with(prefix)));
+    let mut problems = Vec::new();
+    for (path, text) in texts {
+        let text = text.to_lowercase();
+        for (at, name) in names.iter().flat_map(|name| text.match_indices(name)) {
+            let is_in_a_number = text[..at].ends_with(|c: char| c == '.' || c.is_ascii_digit())
+                || text[at + name.len()..].starts_with(|c: char| c.is_ascii_digit());
+            if !is_in_a_number {
+                problems.push(format!("{path}:{}: {name}", text[..=at].lines().count()));
+            }
+        }
+    }
+    none(problems);
+}

@@ -14,7 +14,6 @@ use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::machines;
 use crate::tools::admin::volumes::Volume;
 use crate::tools::admin::{self, Admin};
-use crate::types::level::{CONTAINERS_LEVEL, SUBTREE_LEVEL};
 use crate::wire::admin::listed;
 use crate::wire::machines::{ID_PREFIX, Machine};
 use crate::wire::trust::Request;
@@ -53,11 +52,7 @@ pub(super) struct Set {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    let level = match command {
-        Command::Set(set) if set.policy.volumes()?.is_some() => CONTAINERS_LEVEL,
-        _ => 0,
-    };
-    admin::run_at(&cluster, level, async |admin| match command {
+    admin::run(&cluster, async |admin| match command {
         Command::List => list(admin).await,
         Command::Set(arguments) => set(arguments, admin).await,
         Command::Revoke { name, consent } => revoke(admin, name, *consent).await,
@@ -144,7 +139,7 @@ async fn set(arguments: &Set, admin: &Admin) -> anyhow::Result<()> {
     }
     if arguments.policy.sets_subtree() {
         policy::warn_of_missing_subtree(admin, &policy).await?;
-        if policy.subtree == known.policy.subtree && admin.level() >= SUBTREE_LEVEL {
+        if policy.subtree == known.policy.subtree {
             admin.ask_trust(Request::ResolveSubtree { name: name.clone() }).await?;
         }
     }

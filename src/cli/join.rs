@@ -12,8 +12,7 @@ use crate::host::config::reachability::require_reachable_by;
 use crate::host::config::{ClientFile, ConfigFile, find, turn};
 use crate::host::text::print;
 use crate::node::join::{
-    add_disks, add_fast, ask, connect, new_keys, require_fast_level, save, say_what_runs,
-    write_node,
+    add_disks, add_fast, ask, connect, new_keys, save, say_what_runs, write_node,
 };
 use crate::node::listen_checks::{self, IfUnavailable};
 use crate::node::{create, fast_server, new_server, rejoin, systemd};
@@ -98,9 +97,6 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         return Ok(());
     }
     // Run all checks before the token is used up.
-    if arguments.fast {
-        block_on(require_fast_level(monitor, &token))?;
-    }
     make_dir(dir.root(), 0o755)?;
     let _turn = turn::take(dir.root())?;
     create::refuse_unless_empty(dir.root())?;

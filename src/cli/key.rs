@@ -9,7 +9,6 @@ use crate::env::system::files::write_atomic;
 use crate::host::config::find;
 use crate::host::text::{self, print};
 use crate::tools::admin::{self, Admin, payload};
-use crate::types::level::ENCRYPTION_LEVEL;
 use crate::types::{ClusterId, MonitorRole};
 use crate::wire::admin::{Request, Response};
 
@@ -38,7 +37,7 @@ pub(super) enum Command {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    admin::run_at(&cluster, ENCRYPTION_LEVEL, async |admin| {
+    admin::run(&cluster, async |admin| {
         let id = cluster.credentials.identity().cluster;
         match command {
             Command::Save { file } => save(admin, id, file).await,

@@ -6,7 +6,6 @@ use crate::host::text::print;
 use crate::tools::admin::fleet::{Disks, Fleet};
 use crate::tools::admin::retirement::Retirement;
 use crate::tools::admin::{self, Admin, machines};
-use crate::types::level::DESCRIPTION_LEVEL;
 
 /// List the machines with their disks, or retire one.
 #[derive(clap::Subcommand, Debug)]
@@ -57,7 +56,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
             Ok(())
         }),
         Command::Remove(arguments) => {
-            admin::run_at(&cluster, DESCRIPTION_LEVEL, async |admin| remove(admin, arguments).await)
+            admin::run(&cluster, async |admin| remove(admin, arguments).await)
         }
     }
 }

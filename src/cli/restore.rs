@@ -15,7 +15,6 @@ use crate::host::text::{print, when};
 use crate::tools::admin;
 use crate::tools::restore::{self, Job, Mode, Progress, Report, Undo, Watcher, When};
 use crate::types::Ino;
-use crate::types::level::SNAPSHOTS_LEVEL;
 use crate::wire::admin::{Request, counted};
 
 /// Restore deleted files or earlier versions, or roll a directory back.
@@ -156,7 +155,5 @@ fn take_snapshot(
     let existing = path.ancestors().find(|above| above.is_dir() && !above.is_symlink());
     let cluster = find::cluster_of(existing.unwrap_or(path), cluster)?;
     let request = Request::CreateSnapshot { directory, name: name.to_owned() };
-    admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| {
-        admin::snapshots::request(admin, request).await.map(drop)
-    })
+    admin::run(&cluster, async |admin| admin::snapshots::request(admin, request).await.map(drop))
 }

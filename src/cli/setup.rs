@@ -10,9 +10,10 @@ use clap_complete::Shell;
 
 use super::man;
 use crate::env::system::files::{EXECUTABLE, PUBLIC, remove_if_exists, write_atomic};
+use crate::host::config::find;
 use crate::host::config::node_dir::make_dir;
 use crate::host::text::print;
-use crate::node::systemd;
+use crate::node::{old_cluster, systemd};
 
 const MOUNT: &str = include_str!("../../mount-helpers/mount.okapifs");
 const UMOUNT: &str = include_str!("../../mount-helpers/umount.okapifs");
@@ -28,7 +29,8 @@ const PACKAGED: &str = "usr/bin/okapifs";
 ///
 /// Installs this program, the mount helpers, systemd units, manual pages and shell completions. The
 /// mount helpers go to /sbin, a sleep hook goes to /etc/NetworkManager, and everything else goes to
-/// /usr/local. The command starts and stops nothing, and an older okapifs can keep running.
+/// /usr/local. The command starts and stops nothing, and the previous release can keep running.
+/// It refuses to install beside a running cluster of an older release.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// Uninstall these files. Data and configuration are kept, and so are the mount helpers if the
@@ -54,6 +56,12 @@ enum Content {
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let root = &arguments.root;
+    // A machine that has not joined a cluster has no configuration.
+    if let (false, true, Ok(cluster)) =
+        (arguments.remove, root == Path::new("/"), find::cluster(None))
+    {
+        old_cluster::refuse_if_running(&cluster)?;
+    }
     // /sbin is /usr/sbin on Debian, so the helpers there are the package's own.
     let keeps_helpers = arguments.remove
         && fs::symlink_metadata(root.join(PACKAGED)).is_ok_and(|program| program.is_file());

@@ -12,7 +12,6 @@ use crate::host::text::{print, when};
 use crate::tools::admin::showing::Showing;
 use crate::tools::admin::{self, Admin, payload, unexpected};
 use crate::types::VolumeId;
-use crate::types::level::SNAPSHOTS_LEVEL;
 use crate::wire::admin::{Request, Response, SnapshotStatus, counted, listed};
 use crate::wire::retention::time_left;
 
@@ -87,16 +86,14 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         Command::Delete(Delete { showing: Some(path), yes, .. }) => {
             let showing = Showing::of(path)?;
             let cluster = find::cluster_of(&showing.nearest, cluster)?;
-            admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| {
-                delete_showing(admin, path, &showing, *yes).await
-            })
+            admin::run(&cluster, async |admin| delete_showing(admin, path, &showing, *yes).await)
         }
         Command::Delete(Delete { name, path, .. }) => {
             let (name, path) = name.as_ref().zip(path.as_ref()).expect("clap requires both");
             let directory = find::directory_of(path)?;
             let request = Request::DeleteSnapshot { directory, name: name.clone() };
             let cluster = find::cluster_of(path, cluster)?;
-            admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| {
+            admin::run(&cluster, async |admin| {
                 admin.have_done(&request).await.with_context(|| path.display().to_string())
             })?;
             print::line(format_args!("deleted snapshot {name} of {}", path.display()));
@@ -110,7 +107,7 @@ fn create(path: &Path, name: &str, cluster: Option<&str>) -> anyhow::Result<()> 
     let directory = find::directory_of(path)?;
     let request = Request::CreateSnapshot { directory, name: name.to_owned() };
     let cluster = find::cluster_of(path, cluster)?;
-    let answer = admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| {
+    let answer = admin::run(&cluster, async |admin| {
         admin::snapshots::request(admin, request).await.with_context(|| path.display().to_string())
     })?;
     print::line(format_args!("created snapshot {name} of {}", path.display()));
@@ -212,7 +209,7 @@ async fn all(admin: &Admin) -> anyhow::Result<Vec<Listed>> {
     let (volumes, protections) = (admin.volumes().await?, admin.protections().await?);
     let listed = |status: SnapshotStatus| {
         let volume = volumes.iter().find(|volume| volume.path == status.volume)?.id;
-        let protection = protections.iter().flatten().find(|one| one.volume == volume);
+        let protection = protections.iter().find(|one| one.volume == volume);
         let mut protected = protection.into_iter().flat_map(|protection| &protection.snapshots);
         let protected_s = protected.find(|(name, _)| *name == status.name).map(|(_, left)| *left);
         Some(Listed { volume, status, protected_s })
@@ -221,7 +218,7 @@ async fn all(admin: &Admin) -> anyhow::Result<Vec<Listed>> {
 }
 
 fn list(path: Option<&Path>, json: bool, cluster: Option<&str>) -> anyhow::Result<()> {
-    let snapshots = admin::run_at(&find::cluster_at(path, cluster)?, SNAPSHOTS_LEVEL, all)?;
+    let snapshots = admin::run(&find::cluster_at(path, cluster)?, all)?;
     if json {
         let snapshots: Vec<Value> = snapshots.iter().map(Listed::json).collect();
         print::line(serde_json::to_string_pretty(&snapshots)?);

@@ -208,7 +208,7 @@ mod tests {
                 "shards_left": 123_456, "pid": 1_234_567, "dir": "/var/lib/okapifs/server-storage12-3",
                 "used_bytes": 1_u64 << 40, "capacity_bytes": 10_u64 << 40, "trouble": null, "deletes": true,
                 "scrub": { "ended": null, "damaged": 0, "damaged_lately": 0, "damaged_days": 0 },
-                "program": { "release": "0.1.0", "level": 3 }
+                "program": { "release": "0.5.0", "level": 7 }
             }],
             "clients": [],
             "stripes": { "total": 20, "at_risk": 0, "missing_shards": 0, "unreadable": 0 },

@@ -9,7 +9,6 @@ use crate::host::config::find;
 use crate::host::text::{duration, print, when, words};
 use crate::tools::admin::tokens::{self, hex, id_of};
 use crate::tools::admin::{self, Admin};
-use crate::types::level::CONTAINERS_LEVEL;
 use crate::types::{ClientPolicy, MonitorGrant, TokenGrant, TokenHash, TokenRole};
 use crate::wire::trust::{FOREVER_S, NEVER_S, Request, Terms, TokenEntry};
 
@@ -100,11 +99,7 @@ impl New {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    let level = match command {
-        Command::New(new) if new.terms()? != Terms::default() => CONTAINERS_LEVEL,
-        _ => 0,
-    };
-    admin::run_at(&cluster, level, async |admin| match command {
+    admin::run(&cluster, async |admin| match command {
         Command::New(arguments) => new(arguments, &cluster, admin).await,
         Command::List => list(admin).await,
         Command::Revoke { id } => revoke(id, admin).await,

@@ -12,7 +12,6 @@ use crate::tools::activity::top::{self, Top};
 use crate::tools::admin::{self, Admin};
 use crate::tools::metrics::collect;
 use crate::tools::metrics::sample::{Sample, samples};
-use crate::types::level::ACTIVITY_LEVEL;
 use crate::wire::activity::Grouping;
 
 /// Show the live load of local mounts, or of the programs on all machines.
@@ -48,9 +47,7 @@ const HEADING: [&str; 8] =
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
     if arguments.all {
         let cluster = find::cluster(cluster)?;
-        return admin::run_at(&cluster, ACTIVITY_LEVEL, async |admin| {
-            show_all(arguments, admin).await
-        });
+        return admin::run(&cluster, async |admin| show_all(arguments, admin).await);
     }
     admin::block_on(async {
         let (mut before, mut since) = (look(cluster).await, Instant::now());

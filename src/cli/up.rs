@@ -284,7 +284,7 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
     print::table(&rows.collect::<Vec<Vec<String>>>());
     print::line(format_args!(
         "Stripes are {width}: {}.",
-        fleet.spare(&admin, outlook.as_ref()).await
+        fleet.spare(&admin, Some(&outlook)).await
     ));
     if fleet.serving().len() == 1 {
         print::line("(All of them are on this machine, though, and are lost with it.)");
@@ -356,8 +356,7 @@ fn first_step(dir: &NodeDir, cluster: &find::Cluster) -> anyhow::Result<String> 
     })
 }
 
-/// Returns a login link if the agent runs the web UI. The UI may be disabled, or the agent may be
-/// from an older release.
+/// Returns a login link if the agent runs the web UI. The UI may be disabled.
 async fn link(dir: &NodeDir) -> anyhow::Result<Option<String>> {
     let units = readiness::agent(dir, &Deadline::new()).await?.status().await?;
     match units.iter().any(|unit| role(unit) == Some(Role::Gui)) {

@@ -12,7 +12,8 @@ use crate::node::upgrade::{self, OnScan};
 /// Run this after you install a new okapifs in place of the old one. It restarts the processes that
 /// run an older version: first the agent, then each monitor and server when the cluster can spare
 /// it, and then the mounts, which stay in use. The Debian package runs this command automatically.
-/// It waits while a restarted server scans its disk, and is safe to repeat at any time.
+/// It waits while a restarted server scans its disk, and is safe to repeat at any time. It changes
+/// nothing if the running cluster is older than the previous release.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// The node's directory, if this machine is a node.

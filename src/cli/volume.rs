@@ -15,7 +15,6 @@ use crate::host::text::volume::{bytes, class, days, files};
 use crate::tools::admin::forecast::{Forecast, Work};
 use crate::tools::admin::volumes::Volume;
 use crate::tools::admin::{self, Admin, OutcomeUnknown, block_on, protection};
-use crate::types::level::{ENCRYPTION_LEVEL, RETENTION_LEVEL, SNAPSHOTS_LEVEL};
 use crate::types::{Ino, Limit, Sealing, StorageClass, VolumeChanges, VolumeId};
 use crate::wire::admin::{Request, ServerStatus, VolumeOutlook, VolumeStatus, counted, listed};
 use crate::wire::retention::{self, Weakening};
@@ -295,7 +294,7 @@ fn encrypt(
     news: &str,
 ) -> anyhow::Result<()> {
     let cluster = find::cluster_of(path, cluster)?;
-    admin::run_at(&cluster, ENCRYPTION_LEVEL, async |admin| {
+    admin::run(&cluster, async |admin| {
         key::warn_of_whole_key(admin).await?;
         admin.have_done(request).await.with_context(|| path.display().to_string())?;
         print::line(format_args!("{}: {news}", path.display()));
@@ -306,8 +305,8 @@ fn encrypt(
 fn set_history(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow::Result<()> {
     let Some(days) = change.history else { return Ok(()) };
     let cluster = find::cluster_of(&change.path, cluster)?;
-    admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| {
-        let volumes = admin.outlook(&[]).await?.unwrap_or_default().volumes;
+    admin::run(&cluster, async |admin| {
+        let volumes = admin.outlook(&[]).await?.volumes;
         let before = volumes.iter().find(|volume| volume.id == VolumeId::of(directory));
         let path = change.path.display();
         let request = Request::SetHistory { directory, days };
@@ -328,7 +327,7 @@ fn set_history(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow
 fn protect(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow::Result<()> {
     let Some(days) = change.protect else { return Ok(()) };
     let (cluster, path) = (find::cluster_of(&change.path, cluster)?, change.path.display());
-    admin::run_at(&cluster, RETENTION_LEVEL, async |admin| {
+    admin::run(&cluster, async |admin| {
         let answer = admin::snapshots::request(admin, Request::Protect { directory, days }).await;
         snapshot::warn_of_absent_mounts(
             "the protected snapshot",
@@ -389,7 +388,7 @@ async fn unprotect(path: &Path, node: &NodeDir, yes: bool) -> anyhow::Result<()>
         !monitors.is_empty(),
         "this machine has no monitor: run the command as root on the machines that `okapifs monitor list` shows"
     );
-    let admin = Admin::connect_at(&cluster, RETENTION_LEVEL).await?;
+    let admin = Admin::connect(&cluster).await?;
     let volumes = admin.volumes().await?;
     let mut found = volumes.iter().find(|volume| Path::new(&volume.path) == path);
     if found.is_none() && path.is_dir() {

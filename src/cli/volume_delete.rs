@@ -18,7 +18,6 @@ use crate::host::text::print;
 use crate::node::locked_volume;
 use crate::tools::admin::volumes::Volume;
 use crate::tools::admin::{self, Admin, payload};
-use crate::types::level::CONTAINERS_LEVEL;
 use crate::types::{Sealing, VolumeId};
 use crate::wire::admin::{Request, Response, counted};
 use crate::wire::containers;
@@ -101,9 +100,6 @@ pub(super) fn run(
 /// Tells the leader that the volume is being deleted. Containers can no longer use it, and mounts
 /// stop waiting for its key.
 async fn announce(admin: &Admin, volume: VolumeId) -> anyhow::Result<()> {
-    if admin.level() < CONTAINERS_LEVEL {
-        return Ok(());
-    }
     let (directory, change) = (volume.directory(), containers::Change::ForceDelete);
     admin.have_done(&Request::Containers(containers::Request::Change { directory, change })).await
 }

@@ -6,7 +6,6 @@ use crate::host::config::find;
 use crate::host::text::print;
 use crate::tools::activity::who::Who;
 use crate::tools::admin;
-use crate::types::level::ACTIVITY_LEVEL;
 
 /// Show the locks, writers and waiting programs on all machines.
 ///
@@ -25,7 +24,7 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
     let (cluster, file) = (find::cluster(cluster)?, arguments.file.as_deref());
-    let who = admin::run_at(&cluster, ACTIVITY_LEVEL, async |admin| Who::of(admin, file).await)?;
+    let who = admin::run(&cluster, async |admin| Who::of(admin, file).await)?;
     if arguments.json {
         return print::all([format!("{:#}\n", who.json())]);
     }

@@ -73,7 +73,7 @@ async fn explain(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Resu
     }
     let mut reasons = Vec::new();
     if !safety.away.is_empty() {
-        for away in admin.outlook(&[]).await?.unwrap_or_default().away {
+        for away in admin.outlook(&[]).await?.away {
             let server = servers.iter().find(|server| server.name == away.name);
             let missed = server.and_then(|server| safety.away.remove(&server.id));
             reasons.extend(missed.map(|_| summary::away(&away)));

@@ -33,7 +33,6 @@ use super::write::core::replay::Replay;
 use super::write::flusher::Flusher;
 use crate::env::task;
 use crate::env::wait;
-use crate::types::level::CHAINS_LEVEL;
 use crate::types::{Attr, Errno, Ino, SessionId, Timestamp};
 use crate::wire::mutations::{Op, Reply};
 use crate::wire::queries::Query;
@@ -123,11 +122,10 @@ impl Grants {
         size: u64,
         mtime: Option<Timestamp>,
     ) -> Option<Result<Attr, Errno>> {
-        let may_chain = self.session.has_level(CHAINS_LEVEL) && self.session.is_working();
         let asks = |state: &mut FileState| {
             self.session.id() == session && state.is_clean() && state.grant.ask()
         };
-        if !may_chain || !asks(&mut file.state.lock()) {
+        if !self.session.is_working() || !asks(&mut file.state.lock()) {
             return None;
         }
         let (grants, file, ino) = (Arc::clone(self), Arc::clone(file), file.ino);

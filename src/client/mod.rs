@@ -61,9 +61,6 @@ pub use self::core::metadata_cache::{FillToken, Invalidation, MetadataCache};
 pub use config::{Config, ConnectError, Remember};
 pub(crate) use config::{Snapdir, View};
 pub use deferred_ops::delegations::DeferredOps;
-/// The name under which this type was released.
-#[doc(hidden)]
-pub use deferred_ops::delegations::DeferredOps as Steps;
 pub use fs::Fs;
 pub use leases::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
 pub(crate) use locks::wal::WalFile;

@@ -38,11 +38,3 @@ pub(crate) mod tests {
         }
     }
 }
-
-/// The names under which [`rebuild`](mod@rebuild) was released.
-#[doc(hidden)]
-pub mod restore {
-    pub use super::rebuild::{
-        NotRebuilt as NotRestored, is_whole, rebuild as restore, rebuild_damaged as restore_damaged,
-    };
-}

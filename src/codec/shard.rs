@@ -19,7 +19,7 @@
 //!  56  16  hash: the first 128 bits of SHA-256 over bytes 0..56, the seal, the pieces and the checksums
 //!  72   4  zero
 //!  76   4  CRC32C of bytes 8..76
-//!  80  32  only if sealed (level 3): volume u64, birth of its key u64, salt
+//!  80  32  only if sealed: volume u64, birth of its key u64, salt
 //!   .      pieces, 24 bytes each: inode u64, file offset u64, stripe offset u32, length u32.
 //!          The inode's top bit is set if the piece existed only in snapshots when it was written
 //!   .      checksums, 4 bytes per data block (see `checksum`)

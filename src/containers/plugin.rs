@@ -194,11 +194,8 @@ impl Plugin {
         let path = self.volumes.local_home(&listing)?.join(name);
         self.remember(|known| known.extend([(volume.name, path.clone())]));
         let status = json!({ "path": Path::new(&listing.home).join(name), "used_bytes": volume.used_bytes, "quota_bytes": volume.quota_bytes });
-        let mut described = json!({ "Name": name, "Mountpoint": path, "Status": status });
-        if let Some(created) = self.volumes.created(volume.directory)? {
-            described["CreatedAt"] = created.to_string().into();
-        }
-        Ok(described)
+        let created = self.volumes.created(volume.directory)?.to_string();
+        Ok(json!({ "Name": name, "Mountpoint": path, "Status": status, "CreatedAt": created }))
     }
 
     fn list(&self) -> Result<Paths, Error> {

@@ -19,7 +19,6 @@ use crate::env::system::beneath::{Dir, if_there};
 use crate::host::config::find::Cluster;
 use crate::tools::admin::{self, payload};
 use crate::types::Ino;
-use crate::types::level::{CONTAINERS_LEVEL, CREATED_LEVEL};
 use crate::wire::admin::{Request, Response};
 use crate::wire::containers::{self, Change, Listing, Settings, State, Volume};
 
@@ -57,7 +56,7 @@ impl Volumes {
     pub(super) fn list(&self, name: Option<&str>) -> Result<Listing, Error> {
         let request =
             Request::Containers(containers::Request::List { name: name.map(str::to_owned) });
-        Ok(admin::run_at(&(self.cluster)()?, CONTAINERS_LEVEL, async |admin| {
+        Ok(admin::run(&(self.cluster)()?, async |admin| {
             payload!(admin.ask(&request).await?, Response::Containers)
         })?)
     }
@@ -73,15 +72,12 @@ impl Volumes {
         Err(Error::NotFound(name.to_owned()))
     }
 
-    /// Returns when a volume was created, if the cluster's level is high enough.
-    pub(super) fn created(&self, directory: Ino) -> Result<Option<jiff::Timestamp>, Error> {
+    /// Returns when a volume was created.
+    pub(super) fn created(&self, directory: Ino) -> Result<jiff::Timestamp, Error> {
         let request = Request::Containers(containers::Request::Created { directory });
-        Ok(admin::run_at(&(self.cluster)()?, CONTAINERS_LEVEL, async |admin| {
-            if admin.level() < CREATED_LEVEL {
-                return Ok(None);
-            }
+        Ok(admin::run(&(self.cluster)()?, async |admin| {
             let seconds = payload!(admin.ask(&request).await?, Response::Created)?;
-            Ok(jiff::Timestamp::from_second(seconds).ok())
+            Ok(jiff::Timestamp::from_second(seconds)?)
         })?)
     }
 
@@ -119,9 +115,7 @@ impl Volumes {
 
     pub(super) fn change(&self, directory: Ino, change: Change) -> Result<(), Error> {
         let request = Request::Containers(containers::Request::Change { directory, change });
-        Ok(admin::run_at(&(self.cluster)()?, CONTAINERS_LEVEL, async |admin| {
-            admin.have_done(&request).await
-        })?)
+        Ok(admin::run(&(self.cluster)()?, async |admin| admin.have_done(&request).await)?)
     }
 
     /// Deletes a volume with its files and its history, if it exists.

@@ -6,7 +6,7 @@
 //! * FUSE_EXPLICIT_INVAL_DATA: without it, the kernel drops pages by itself when the mtime changes.
 //! * FUSE_ATOMIC_O_TRUNC: a running executable would be truncated before the kernel returns
 //!   ETXTBSY, and a separate request to truncate after the open costs nothing.
-//! * FUSE_SETXATTR_EXT: a connection that is taken over from 0.3.0 lacks it, so `privileges` works
+//! * FUSE_SETXATTR_EXT: a connection that is taken over from 0.4.0 lacks it, so `privileges` works
 //!   out the extra information.
 //!
 //! FUSE_ALLOW_IDMAP is requested only with the option `idmap`, because the kernel then stops

@@ -528,22 +528,19 @@ impl Filesystem for Adapter {
     }
 
     /// Makes everything that this mount has buffered durable, unless it has `fsync_dir=names`.
-    /// fsync(2) does not report earlier losses elsewhere on the mount, because they do not concern
-    /// the calling program. fdatasync(2) fails once for them, because `okapifs sync` of version
-    /// 0.3.0 relies on that.
+    /// It does not report earlier losses elsewhere on the mount, because they do not concern the
+    /// calling program.
     fn fsyncdir(
         &self,
         by: &Request,
         node: INodeNo,
         _: FileHandle,
-        data_only: bool,
+        _data_only: bool,
         reply: ReplyEmpty,
     ) {
         let dir = self.ino(node);
         self.begin(Kind::Sync.on(dir), by, reply, move |my, reply| async move {
-            let synced = my.fs.sync_directory(dir).await;
-            let told = if data_only { my.fs.tell_losses() } else { Ok(()) };
-            answer!(reply, synced.and(told), |()| reply.ok());
+            answer!(reply, my.fs.sync_directory(dir).await, |()| reply.ok());
         });
     }
 

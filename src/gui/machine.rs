@@ -24,7 +24,6 @@ use crate::tools::admin::volumes::Volume;
 use crate::tools::admin::{Admin, duties, machines, mirrors, summary, tables};
 use crate::tools::metrics::collect;
 use crate::tools::metrics::sample::samples;
-use crate::types::level::ACTIVITY_LEVEL;
 use crate::types::{Ino, ServerDuty, VolumeId};
 use crate::wire::activity::Grouping;
 use crate::wire::admin::Request;
@@ -109,14 +108,12 @@ impl ThisMachine {
             Question::Volumes => volumes(&Volume::all(&admin).await?),
             Question::Events { after } => json!({ "events": admin.events(after).await? }),
             Question::Who => {
-                admin.require_level(ACTIVITY_LEVEL).await?;
                 let who = Who::of(&admin, None).await?;
                 let mut answer = who.json();
                 answer["says"] = json!({ "table": who.table(), "notes": who.notes() });
                 answer
             }
             Question::Top(by) => {
-                admin.require_level(ACTIVITY_LEVEL).await?;
                 let top = Top::of(&admin, by).await?;
                 let mut answer = top.json();
                 answer["says"] = json!({ "table": top.table(), "notes": [] });
@@ -204,7 +201,7 @@ async fn status(admin: &Admin) -> anyhow::Result<Value> {
     let fleet = Fleet::of(admin).await?;
     let status = &fleet.status;
     // A client that is restricted to a subtree may query only the status.
-    let outlook = admin.outlook(&[]).await.unwrap_or_else(|error| {
+    let outlook = admin.outlook(&[]).await.map(Some).unwrap_or_else(|error| {
         log::debug!("there is no outlook: {error:#}");
         None
     });
@@ -252,7 +249,7 @@ fn volumes(all: &[Volume]) -> Value {
 /// Returns the status that any user can get with `getfattr` and `df`.
 fn status_by_mount(mount: &Path) -> anyhow::Result<Value> {
     let health = xattr::get(mount, "user.okapifs.health")?;
-    let health = health.context("this mount runs an older release: it must be mounted again")?;
+    let health = health.context("this is no longer an OkapiFS mount: mount it again")?;
     let mut told = Value::Object(serde_json::from_slice(&health)?);
     let disk = rustix::fs::statvfs(mount)?;
     let used = disk.f_blocks.saturating_sub(disk.f_bfree);

@@ -6,6 +6,7 @@ mod feed;
 pub(crate) mod founding;
 pub mod leases;
 pub(crate) mod metrics;
+pub(crate) mod migrations;
 pub mod namespace;
 pub(crate) mod raft;
 mod service;

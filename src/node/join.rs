@@ -22,7 +22,6 @@ use crate::host::text::print;
 use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::{Admin, block_on, unexpected};
 use crate::types::TokenRole;
-use crate::types::level::FAST_LEVEL;
 use crate::wire;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::trust::{Enrolled, Join, Joined, monitor_name, server_name};
@@ -51,36 +50,31 @@ pub(crate) async fn ask(
 ) -> anyhow::Result<Joined> {
     let requests: Result<_, _> = keys.iter().map(NewKey::request).collect();
     let join = Join { secret: token.secret(), name, requests: requests? };
-    match call(monitor, token, &Request::Join(join), 0).await? {
-        Some(Response::Joined(joined)) if is_complete(&joined, keys.len()) => Ok(joined),
-        Some(Response::Refused(refusal)) => Err(refusal.into()),
+    match call(monitor, token, &Request::Join(join)).await? {
+        Response::Joined(joined) if is_complete(&joined, keys.len()) => Ok(joined),
+        Response::Refused(refusal) => Err(refusal.into()),
         _ => Err(unexpected()),
     }
 }
 
-/// Sends a request as a guest that knows the cluster by its token. Returns `None` if the cluster is
-/// below the request's `level`.
+/// Sends a request as a guest that knows the cluster by its token.
 pub(super) async fn call(
     monitor: &str,
     token: &Token,
     request: &Request,
-    level: u32,
-) -> anyhow::Result<Option<Response>> {
+) -> anyhow::Result<Response> {
     let request = wire::encode(request);
     let mut attempts = 1..ATTEMPTS_MAX;
     loop {
         let is_last = attempts.next().is_none();
         let connection = connect(monitor, token).await?;
-        if connection.level() < level {
-            return Ok(None);
-        }
         // A retry with the same keys gets the same reply, even if the first attempt used up the
         // token.
         match connection.call(request.clone(), Vec::new(), ANSWER_TIMEOUT).await {
             Ok((answer, _)) => {
                 match wire::decode(&answer).context("the monitor sent an invalid response")? {
                     Response::Refused(Refusal::NoLeader) if !is_last => {}
-                    response => return Ok(Some(response)),
+                    response => return Ok(response),
                 }
             }
             Err(error) if is_last => return Err(error).context("the monitor does not answer"),
@@ -107,13 +101,6 @@ pub(crate) async fn connect(monitor: &str, token: &Token) -> anyhow::Result<Conn
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-}
-
-/// Fails if the cluster cannot have fast servers yet. This does not use the token up.
-pub(crate) async fn require_fast_level(monitor: &str, token: &Token) -> anyhow::Result<()> {
-    call(monitor, token, &Request::Ping, FAST_LEVEL).await?.map(drop).context(
-        "--fast needs a newer okapifs on the cluster's other machines: upgrade them first (see `okapifs status` there), or omit it",
-    )
 }
 
 /// Adds a fast server in the node directory.

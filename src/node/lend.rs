@@ -17,7 +17,6 @@ use crate::host::text::print;
 use crate::node::mount::lender::{Lender, LentDir};
 use crate::tools::admin::forecast::{Forecast, Work};
 use crate::tools::admin::{Admin, payload};
-use crate::types::level::LENDING_LEVEL;
 use crate::types::{ServerChanges, ServerDuty};
 use crate::wire::admin::counted;
 use crate::wire::lending::Lending;
@@ -42,7 +41,7 @@ pub(crate) async fn create(
         Some(disk) => disk,
         None => make_dir(Path::new(DEFAULT_DIR), 0o700).map(|()| Path::new(DEFAULT_DIR))?,
     };
-    let (home, admin) = (dir.path(), Admin::connect_at(cluster, LENDING_LEVEL).await?);
+    let (home, admin) = (dir.path(), Admin::connect(cluster).await?);
     new_server::put_on_disk(home, disk)?;
     let key = NewKey::generate().context("no key can be made")?;
     let enrolled = payload!(

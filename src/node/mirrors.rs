@@ -81,7 +81,7 @@ impl Drop for Runs {
 /// Runs the scheduled mirrors for as long as it is polled.
 pub(super) async fn keep(node: NodeDir, reported: watch::Sender<Troubles>) {
     let (path, mut all) = (node.root().join(MirrorsFile::NAME), HashMap::<PathBuf, Runs>::new());
-    // Version 0.2.0 has left both files readable by all users.
+    // Both files can name encrypted paths, and may have been stored with a wider mode.
     for file in [&path, &node.log_file("mirror")] {
         match fs::set_permissions(file, Permissions::from_mode(SECRET)) {
             Err(error) if error.kind() != ErrorKind::NotFound => {

@@ -35,6 +35,7 @@ pub(crate) mod moved_disks;
 pub(crate) mod new_monitor;
 pub(crate) mod new_server;
 mod notify;
+pub(crate) mod old_cluster;
 mod pool;
 mod ports;
 pub(crate) mod prepare;

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 
 use super::disks::{self, DiskServer, Readmitted};
 use super::{new_server, ports};
@@ -17,8 +17,7 @@ use crate::tools::admin::agent_link::AgentLink;
 use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::forecast::{Forecast, Work};
 use crate::tools::admin::{self, Admin, unexpected};
-use crate::types::level::MACHINES_LEVEL;
-use crate::types::{ServerDuty, ServerState};
+use crate::types::ServerDuty;
 use crate::wire::admin::ServerStatus;
 use crate::wire::machines::host;
 use crate::wire::metadata::{Refusal, Request, Response};
@@ -68,12 +67,9 @@ async fn move_here(
     monitors: Vec<String>,
 ) -> anyhow::Result<()> {
     let (fleet, name) = (Fleet::of(admin).await?, server.name());
-    let known = fleet.status.servers.iter().find(|one| one.name == name);
-    // From level 5 on, the monitors check this themselves.
-    let is_up = admin.level() < MACHINES_LEVEL
-        && known.with_context(|| removed(server))?.state == ServerState::Up;
+    // The monitors check whether it runs on another machine.
     ensure!(
-        !is_up && !server.is_running(),
+        !server.is_running(),
         "{name} is running, and a server must not run twice: stop it, then run this command again"
     );
     server.refuse_second_directory(dir)?;
@@ -88,7 +84,7 @@ async fn move_here(
     }
     server.attach(dir, listen, monitors)?;
     print::line(format_args!("{name} has moved to {}, with its data", server.home.display()));
-    if known.is_some_and(|known| known.duty == ServerDuty::Drain) {
+    if fleet.status.servers.iter().any(|one| one.name == name && one.duty == ServerDuty::Drain) {
         print::note(format_args!(
             "it is being drained: `okapifs server drain {name} --undo` ends that"
         ));
@@ -132,11 +128,8 @@ pub(super) fn domain_after_move(
     Ok(domain)
 }
 
-/// Has the monitors record that the server is on this machine, if their level allows.
+/// Has the monitors record that the server is on this machine.
 pub(super) async fn record_machine(admin: &Admin, server: &DiskServer) -> anyhow::Result<()> {
-    if admin.level() < MACHINES_LEVEL {
-        return Ok(());
-    }
     let (name, request) = (server.name().to_owned(), server.credentials.request()?);
     match admin.call(&Request::MoveServer { name, request }).await {
         Ok(Response::Readmitted(enrolled, notice)) => {

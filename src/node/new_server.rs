@@ -24,7 +24,6 @@ use crate::server::Sharers;
 use crate::tools::admin;
 use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::forecast::{Forecast, Work};
-use crate::types::level::FAST_LEVEL;
 use crate::wire::registry::FIRST_MACHINE;
 use crate::wire::trust::{Enrolled, Enrolling, server_name};
 
@@ -62,8 +61,7 @@ pub(crate) fn add(
         true => server_name(&dir.next_number(Role::Server)?.to_string()),
         false => server_name(&find::credentials(&dir.agent())?.identity().name),
     };
-    let level = if kind == Kind::Fast { FAST_LEVEL } else { 0 };
-    let fleet = admin::run_at(&find::configured(&dir.client())?, level, Fleet::of)?;
+    let fleet = admin::run(&find::configured(&dir.client())?, Fleet::of)?;
     enroll(dir, Enrolling::Server, name, |enrolled, issued| {
         write(dir, &fleet, enrolled, issued, disk, listen, kind)
     })

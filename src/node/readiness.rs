@@ -219,12 +219,11 @@ async fn check_members(
 
 /// Returns the fault tolerance as soon as all servers have reported their shards, which they do at
 /// startup.
-pub(crate) async fn known_outlook(admin: &Admin) -> anyhow::Result<Option<Outlook>> {
+pub(crate) async fn known_outlook(admin: &Admin) -> anyhow::Result<Outlook> {
     let since = Instant::now();
     loop {
         let outlook = admin.outlook(&[]).await?;
-        let is_known = outlook.as_ref().is_none_or(|outlook| outlook.unsure.is_empty());
-        if is_known || since.elapsed() > INVENTORY_TIMEOUT {
+        if outlook.unsure.is_empty() || since.elapsed() > INVENTORY_TIMEOUT {
             return Ok(outlook);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -13,7 +13,6 @@ use crate::host::config::{ClientFile, ConfigFile, MonitorFile, ServerFile, find}
 use crate::host::text::print;
 use crate::node::mount::lender::LentDir;
 use crate::tools::admin::{block_on, unexpected};
-use crate::types::level::RECOVERY_LEVEL;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::trust::{MemberKind, Readmit};
 
@@ -30,11 +29,11 @@ fn ask(monitor: &str, token: &Token, member: &Credentials) -> anyhow::Result<Opt
     let (secret, name, request) = (token.secret(), identity.name.clone(), member.request()?);
     let request =
         Request::Readmit(Readmit { secret, cluster: identity.cluster, kind, name, request });
-    match block_on(join::call(monitor, token, &request, RECOVERY_LEVEL))? {
-        Some(Response::Readmitted(enrolled, notice)) => Ok(Some(Readmitted { enrolled, notice })),
-        None | Some(Response::Refused(Refusal::NotOwner | Refusal::Revoked)) => Ok(None),
-        Some(Response::Refused(refusal)) => Err(refusal.into()),
-        Some(_) => Err(unexpected()),
+    match block_on(join::call(monitor, token, &request))? {
+        Response::Readmitted(enrolled, notice) => Ok(Some(Readmitted { enrolled, notice })),
+        Response::Refused(Refusal::NotOwner | Refusal::Revoked) => Ok(None),
+        Response::Refused(refusal) => Err(refusal.into()),
+        _ => Err(unexpected()),
     }
 }
 
@@ -65,7 +64,7 @@ pub(crate) fn sort_disks(monitor: &str, token: &Token, given: &[PathBuf]) -> any
                 Some(readmitted) => sorted.returning.push((server, readmitted)),
                 None if server.credentials.authority() == token.authority => {
                     print::note(format_args!(
-                        "{} is left alone: that server was removed, or the cluster is below compatibility level {RECOVERY_LEVEL}",
+                        "{} is left alone, because that server was removed",
                         server.home.display()
                     ));
                     sorted.former.push(server.home);

@@ -12,11 +12,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 
-use super::{systemd, units};
+use super::{old_cluster, systemd, units};
 use crate::env::system::proc;
 use crate::env::task;
 use crate::host::agent::processes::{Running, in_own_session};
 use crate::host::agent::stages::Role;
+use crate::host::config::find;
 use crate::host::config::node_dir::{AGENT, NodeDir};
 use crate::host::text::print;
 use crate::tools::admin::agent_link::AgentLink;
@@ -55,6 +56,10 @@ enum Cluster {
 
 /// Restarts the outdated processes of the node in `dir`, and replaces all outdated mounts.
 pub(crate) fn run(dir: &NodeDir, on_scan: OnScan) -> anyhow::Result<()> {
+    // A machine that only mounts has no node, and one that has not joined has no configuration.
+    if let Ok(cluster) = find::configured(&dir.client()).or_else(|_| find::cluster(None)) {
+        old_cluster::refuse_if_running(&cluster)?;
+    }
     if let Some(agent) = dir.process(AGENT) {
         restart_agent(dir, &agent)?;
         if !block_on(restart_units(dir, on_scan))? {
@@ -187,7 +192,7 @@ async fn look(dir: &NodeDir) -> anyhow::Result<Option<Cluster>> {
         timeout: listing_timeout(status.stripes.total),
     };
     // While several servers are listing, each question about losses reads all stripes.
-    let mut unsure = admin.outlook(&[]).await?.map(|outlook| outlook.unsure).unwrap_or_default();
+    let mut unsure = admin.outlook(&[]).await?.unsure;
     unsure.retain(|name| status.servers.iter().any(|server| server.name == *name));
     if !unsure.is_empty() {
         return Ok(Some(listing(&unsure)));
@@ -199,8 +204,7 @@ async fn look(dir: &NodeDir) -> anyhow::Result<Option<Cluster>> {
     let are_all_up = status.monitors.iter().all(|monitor| monitor.state == ServerState::Up);
     // A voter may answer, and yet be too far behind to commit anything.
     let voters = status.monitors.iter().filter(|monitor| monitor.role != MonitorRole::Learner);
-    let has_spare_vote =
-        voters.count() < 3 || admin.outlook(&[]).await?.is_none_or(|it| it.monitors_to_spare > 0);
+    let has_spare_vote = voters.count() < 3 || admin.outlook(&[]).await?.monitors_to_spare > 0;
     let is_well = are_all_up && has_spare_vote && losses.at_risk + losses.unreadable == 0;
     Ok(is_well.then(|| Cluster::Well { ahead: outdated_ahead(&status) }))
 }

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use super::shared::Shared;
 use crate::env::system::monitors::MonitorLinks;
-use crate::types::level::DRIVE_LEVEL;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::servers::Drive;
 
@@ -21,8 +20,7 @@ pub(super) async fn report_until_removed(drive: Drive, shared: &Shared, monitors
     loop {
         tokio::time::sleep(INTERVAL).await;
         latest = shared.standing.read().map(|standing| standing.member).or(latest);
-        let level = monitors.target().borrow().as_ref().map_or(0, |to| to.connection.level());
-        let Some(member) = latest.filter(|_| level >= DRIVE_LEVEL) else { continue };
+        let Some(member) = latest else { continue };
         let (server, epoch, drive) = (member.server, member.epoch, drive.clone());
         let request = Request::DescribeDrive { server, epoch, drive };
         match monitors.ask(&request, ANSWER_TIMEOUT, ANSWER_TIMEOUT).await {

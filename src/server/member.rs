@@ -20,7 +20,6 @@ use super::witness::Witness;
 use crate::env::sometimes;
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::rpc::ConnectError;
-use crate::types::level::{DESCRIPTION_LEVEL, FAST_LEVEL};
 use crate::types::{OpSeq, Program, ServerId};
 use crate::wire::lending::Lending;
 use crate::wire::metadata::{Refusal, Request, Response};
@@ -109,12 +108,6 @@ struct Link {
     is_complaining: bool,
     /// The description that the monitors have accepted since the last registration.
     described: Option<Description>,
-}
-
-impl Link {
-    fn level(&self) -> u32 {
-        self.monitors.target().borrow().as_ref().map_or(0, |to| to.connection.level())
-    }
 }
 
 /// The reason why a call to the monitors failed.
@@ -238,7 +231,7 @@ impl MemberTask {
             Some(Following { recovery: notice.id, latest: latest.max(backed_up), spares })
         });
         let description = Description { following, ..self.description.clone() };
-        if link.level() < DESCRIPTION_LEVEL || link.described.as_ref() == Some(&description) {
+        if link.described.as_ref() == Some(&description) {
             return;
         }
         let request = Request::Describe { server, description: description.clone() };
@@ -307,17 +300,8 @@ impl MemberTask {
         if membership.is_scanning() {
             sometimes!("a server registers while it scans");
         }
-        let mut variant: fn(servers::Register) -> Request = Request::Register;
-        if self.shared.store.packs_usage().is_some() {
-            // The level is known only on a connection.
-            self.call(link, Request::Ping).await?;
-            if link.level() < FAST_LEVEL {
-                return Err(CallFailure::Later(format!(
-                    "a fast server needs level {FAST_LEVEL}: see `okapifs status`"
-                )));
-            }
-            variant = Request::RegisterFast;
-        }
+        let is_fast = self.shared.store.packs_usage().is_some();
+        let variant = if is_fast { Request::RegisterFast } else { Request::Register };
         let request = variant(servers::Register {
             address: self.register.address.clone(),
             domain: self.register.domain.clone(),

@@ -176,7 +176,7 @@ fn counts_agree(state: &dyn Read, counts: &ShardCounts) -> anyhow::Result<()> {
 pub(super) async fn check_loss_reports(cluster: &Cluster) {
     for mount in cluster.mounts().into_iter().filter(Mount::has_lost_name) {
         let syncs = mount.call(async |fs| {
-            let ignored = fs.sync_directory(fs.root()).await.and(fs.tell_losses());
+            let ignored = fs.sync_directory(fs.root()).await;
             log::info!("the sync of a directory: {ignored:?}");
             [fs.sync_and_report(|| true).await, fs.sync_and_report(|| true).await]
         });

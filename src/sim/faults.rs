@@ -23,7 +23,6 @@ use crate::env::sim::run::HOME;
 use crate::env::sim::{DiskErrors, world};
 use crate::server::store::HEADS;
 use crate::tools::admin::duties;
-use crate::types::level::SUBTREE_LEVEL;
 use crate::types::{ClientPolicy, ServerDuty, StorageClass};
 use crate::wire::trust;
 
@@ -255,7 +254,7 @@ impl Fault {
             let Some(setup) = cluster.host(name).state.lock().setup.clone() else { continue };
             let policy = ClientPolicy { read_only, ..setup.policy() };
             let mut requests = vec![trust::Request::SetClient { name: name.clone(), policy }];
-            if !read_only && cluster.admin.level() >= SUBTREE_LEVEL {
+            if !read_only {
                 requests.push(trust::Request::ResolveSubtree { name: name.clone() });
             }
             for request in requests {

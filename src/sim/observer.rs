@@ -17,7 +17,6 @@ use crate::monitor::namespace::query;
 use crate::monitor::store::Read;
 use crate::tools::activity;
 use crate::tools::activity::who::Who;
-use crate::types::level::ACTIVITY_LEVEL;
 use crate::types::{Attr, FileKind, Ino, sealed};
 use crate::wire::activity::{Grouping, Request, Scope};
 use crate::wire::feed::{Change, Cursor, Kind, Page};
@@ -41,11 +40,9 @@ pub(super) async fn run(cluster: &Cluster, home: Ino, machine: Option<&str>) {
     let administer = async {
         loop {
             sleep(Duration::from_secs(4)).await;
-            if cluster.admin.level() >= ACTIVITY_LEVEL {
-                let who = Who::ask(&cluster.admin, Scope::All).await.map(|who| who.table());
-                let top = activity::ask(&cluster.admin, Request::Top(Grouping::File)).await;
-                log::info!("who: {who:?}, top: {top:?}");
-            }
+            let who = Who::ask(&cluster.admin, Scope::All).await.map(|who| who.table());
+            let top = activity::ask(&cluster.admin, Request::Top(Grouping::File)).await;
+            log::info!("who: {who:?}, top: {top:?}");
         }
     };
     join(watch, administer).await;

@@ -4,8 +4,8 @@
 //! often (swarm testing; Groce et al., 2012). It also picks one kind of day: a storm of
 //! overlapping faults, mounts that stay away with or without conflicts, single faults that must not
 //! delay any call for long, clients that become read-only, a reader that falls silent, or an
-//! upgrade. Every third seed has fast servers, unless it begins at an older level. A quarter of the
-//! seeds have one [lasting](super::lasting) fault instead of all others, and a tenth run out of
+//! upgrade. Every third seed has fast servers. A quarter of the seeds have one
+//! [lasting](super::lasting) fault instead of all others, and a tenth run out of
 //! [space](super::space).
 
 use std::fmt;
@@ -27,6 +27,7 @@ use crate::env::sim::marks::{
     OLD_REPLIES, PLACED, REBUILT, RECONNECTS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
 };
 use crate::env::sim::net::Flaw;
+use crate::types::Levels;
 
 /// Faults begin within this time after the cluster is ready.
 pub(super) const FAULTS_MS: u64 = 20_000;
@@ -91,10 +92,10 @@ impl Plan {
         let (servers, mounts) = (u16::from(data + parity) + spares, pick(random, &[2, 3, 4]));
         let is_encrypted = random.below(4) == 0;
         let day = random.below(10);
-        let (has_reader, held_level) = (day >= 8, (day == 9).then(|| pick(random, &[3, 4, 5])));
+        let (has_reader, held_level) = (day >= 8, (day == 9).then_some(Levels::OURS.oldest));
         let shape = Shape { monitors, servers, mounts, data, parity, is_encrypted, ..Shape::SMALL };
         let mut shape = Shape { has_reader, held_level, ..shape };
-        if seed % 3 == 1 && held_level.is_none() {
+        if seed % 3 == 1 {
             shape.fast = FastServers {
                 count: pick(random, &[1, 2, 3, 3, servers, servers, servers + 1]),
                 capacity_bytes: pick(random, &[512 << 10, 2 << 20, 4 << 20, 64 << 20]),
@@ -190,7 +191,7 @@ impl Plan {
             lasting: None,
             small_disks: None,
             observer,
-            has_claim: may_stall && held_level.is_none() && random.below(3) == 0,
+            has_claim: may_stall && random.below(3) == 0,
             full_at_the_end,
         }
     }

@@ -4,108 +4,16 @@
 //! messages, log entries and records. Each release supports a range of levels, so that nodes can be
 //! upgraded one at a time. Two processes use the highest level that both support. The cluster as a
 //! whole runs at a level that all members support, which rises when the last member has been
-//! upgraded.
+//! upgraded. A release supports its own level and the previous one. It opens the data of older
+//! levels only in a stopped cluster (`monitor::migrations`).
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-// Each constant is the lowest level at which its sentence is true.
+/// The release from which a running cluster can be upgraded.
+pub(crate) const PREVIOUS_RELEASE: &str = "0.4.0";
 
-/// Volumes have snapshots and history.
-pub(crate) const SNAPSHOTS_LEVEL: u32 = 3;
-/// Volumes can be encrypted.
-pub(crate) const ENCRYPTION_LEVEL: u32 = 3;
-/// All members keep the data of other storage classes away from lent servers.
-pub(crate) const LENDING_LEVEL: u32 = 3;
-/// The monitors report which failures the cluster can tolerate.
-pub(crate) const OUTLOOK_LEVEL: u32 = 3;
-/// An agent's heartbeat describes its node.
-pub(crate) const NODE_LEVEL: u32 = 3;
-/// The leader can ask a client which locks it still holds.
-pub(crate) const LOCK_CHECK_LEVEL: u32 = 3;
-/// The leader tells a client which directories other clients also use.
-pub(crate) const COMMON_LEVEL: u32 = 3;
-
-/// An administrative command can carry an ID, and is then applied only once.
-pub(crate) const ONCE_LEVEL: u32 = 4;
-/// The leader knows which session last locked a file.
-pub(crate) const LAST_LOCKERS_LEVEL: u32 = 4;
-/// A replay fails if its effect is already present. The client never repeats a deferred operation
-/// that may have been applied, so that effect is another machine's work.
-pub(crate) const STRICT_REDO_LEVEL: u32 = 4;
-/// A leader that has forgotten a session's replies says so, instead of answering "not applied".
-pub(crate) const FORGOTTEN_REPLIES_LEVEL: u32 = 4;
-/// Volumes can be protected, and the state counts the bytes that snapshots hold.
-pub(crate) const RETENTION_LEVEL: u32 = 4;
-/// The monitors record and report the [`Gates`](super::Gates) of old versions.
-pub(crate) const GATES_LEVEL: u32 = 4;
-/// The leader relies on the short term of shared leases. The level cannot rise while an older
-/// client has a session, so no lease with the old, long term remains by then.
-pub(crate) const SHORT_TERM_LEVEL: u32 = 4;
-/// A client can send a rename before the last piece of its file is accepted.
-pub(crate) const RENAME_AFTER_LEVEL: u32 = 4;
-/// The servers' metadata backups hold everything that a recovery needs.
-pub(crate) const RECOVERY_LEVEL: u32 = 4;
-/// Servers describe their machines and disks.
-pub(crate) const DESCRIPTION_LEVEL: u32 = 4;
-/// A rename can leave a whiteout.
-pub(crate) const WHITEOUT_LEVEL: u32 = 4;
-/// A new process can take over a session.
-pub(crate) const TAKE_OVER_LEVEL: u32 = 4;
-/// A new process can cancel the unanswered mutations of a dead one.
-pub(crate) const CANCEL_LEVEL: u32 = 4;
-/// The monitors answer surveys, and keep records of mirrors.
-pub(crate) const SURVEY_LEVEL: u32 = 4;
-/// The cluster has container volumes and reusable tokens.
-pub(crate) const CONTAINERS_LEVEL: u32 = 4;
-
-/// The state records which members and tokens each machine has, and agents send full reports.
-pub(crate) const MACHINES_LEVEL: u32 = 5;
-/// The monitors report when a container volume was created.
-pub(crate) const CREATED_LEVEL: u32 = 5;
-/// A new leader counts its grace period from the last time that a majority supported an earlier
-/// one.
-pub(crate) const LAST_SUPPORT_LEVEL: u32 = 5;
-/// A lost master key can be replaced once no file depends on it.
-pub(crate) const NEW_MASTER_KEY_LEVEL: u32 = 5;
-/// One command compares and sets the attributes that a mount replays.
-pub(crate) const REDO_ATTRS_LEVEL: u32 = 5;
-/// A truncation or hole punch that its session leaves unfinished fails, and is not repeated.
-pub(crate) const PARTIAL_CUT_LEVEL: u32 = 5;
-/// A move replaces a deletion order that has been withheld since a recovery.
-pub(crate) const WITHHELD_ORDERS_LEVEL: u32 = 5;
-/// Mutations that depend on each other can share one request and one log entry.
-pub(crate) const CHAINS_LEVEL: u32 = 5;
-/// A clone can name its source's version, and the replies to clones and commits have attributes.
-pub(crate) const CLONE_VERSION_LEVEL: u32 = 5;
-/// The locks of a file can be delegated to a mount.
-pub(crate) const LOCK_DELEGATIONS_LEVEL: u32 = 5;
-/// Mounts also defer operations with a subtree, mapped IDs, ACLs or a file quota, and they defer
-/// changes of attributes in existing directories.
-pub(crate) const ALL_DEFER_LEVEL: u32 = 5;
-/// Mounts report their programs' locks, waits and load, and the leader has a change feed.
-pub(crate) const ACTIVITY_LEVEL: u32 = 5;
-/// Fast servers take the small writes of the volumes that have no class.
-pub(crate) const FAST_LEVEL: u32 = 5;
-/// Kubernetes claims can be exclusive, and can have snapshots and copies.
-pub(crate) const CLAIMS_LEVEL: u32 = 5;
-
-/// Servers report the model and serial number of their drives.
-pub(crate) const DRIVE_LEVEL: u32 = 6;
-/// The leader can ask other monitors to ping a server.
-pub(crate) const PING_LEVEL: u32 = 6;
-/// The leader lists the files and snapshots that have data in given stripes.
-pub(crate) const HOLDERS_LEVEL: u32 = 6;
-/// A server can be draining and in maintenance at the same time.
-pub(crate) const LASTING_DRAIN_LEVEL: u32 = 6;
-/// A restricted mount keeps its subtree when that directory is renamed.
-pub(crate) const SUBTREE_LEVEL: u32 = 6;
-/// Nodes that shut down together wait for each other's mounts.
-pub(crate) const SHUTDOWN_LEVEL: u32 = 6;
-/// The monitors remember ended locks, and a returning mount can reclaim them.
-pub(crate) const COURTESY_LEVEL: u32 = 6;
-/// A change of owner needs no grant, unless the file has privileges to lose.
-pub(crate) const SET_OWNER_LEVEL: u32 = 6;
+// Each constant below is the lowest level at which its sentence is true.
 
 /// A truncation, a hole punch or a clone sets the ctime even if that moves it back.
 pub(crate) const CTIME_LEVEL: u32 = 7;
@@ -121,7 +29,7 @@ pub struct Levels {
 
 impl Levels {
     /// The levels of this program. Level 6 is released and fixed; level 7 may still change.
-    pub const OURS: Self = Self { oldest: 1, newest: 7 };
+    pub const OURS: Self = Self { oldest: 6, newest: 7 };
 
     pub fn only(level: u32) -> Self {
         Self { oldest: level, newest: level }

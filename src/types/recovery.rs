@@ -8,7 +8,7 @@ use bincode::{Decode, Encode};
 
 use super::{ClusterId, Incarnation, OpSeq, StripeId, Timestamp};
 
-/// Says that a new group of monitors has taken over. Level 4.
+/// Says that a new group of monitors has taken over.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct RecoveryNotice {
     pub cluster: ClusterId,

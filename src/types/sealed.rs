@@ -18,8 +18,6 @@ use super::acl::{ACCESS_ACL, DEFAULT_ACL};
 use super::limits::{BLOCK, NAME_MAX, STRIPE_BYTES_MAX};
 use super::{Ino, OpSeq, VolumeId};
 
-/// The lowest compatibility level that has encrypted volumes.
-pub const LEVEL: u32 = super::level::ENCRYPTION_LEVEL;
 /// The length of the authentication tag of a block, a name or a value.
 pub const TAG_BYTES: usize = 16;
 /// Longest payload of any stripe.

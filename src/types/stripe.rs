@@ -27,7 +27,7 @@ pub enum Codec {
     /// k' = 1: every parity shard is a copy. m = 1: XOR. Else systematic Reed-Solomon over GF(2^8)
     /// (Vandermonde, as the crate `reed-solomon-erasure` 6 builds it).
     ReedSolomon,
-    /// Like `ReedSolomon`, but the payload is encrypted (see [`sealed`]). Level 3.
+    /// Like `ReedSolomon`, but the payload is encrypted (see [`sealed`]).
     Sealed(Seal),
 }
 

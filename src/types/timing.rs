@@ -14,8 +14,7 @@ pub(crate) const IDLE_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time between two renewals of a mount that uses its cache.
 pub(crate) const BUSY_RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long after sending a successful renewal a client may use its shared leases. A client that
-/// supports level 4 keeps this term whatever the cluster's level is.
+/// How long after sending a successful renewal a client may use its shared leases.
 pub(crate) const SHARED_TERM: Duration = Duration::from_millis(2500);
 /// How long after a successful renewal the leader may revoke a client's shared leases.
 pub(crate) const SHARED_TIMEOUT: Duration = Duration::from_secs(3);
@@ -42,9 +41,6 @@ pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(6 * 60);
 
 /// The shortest time for which the replies of an evicted session are kept.
 pub const REPLIES_KEPT: Duration = Duration::from_secs(600);
-/// Below level 4, a leader answers "not applied" once it has forgotten those replies. A client
-/// trusts that answer only for this long.
-pub(crate) const OLD_REPLIES_TRUSTED: Duration = Duration::from_secs(9 * 60);
 
 /// How long a ticket is valid. The servers refuse a revoked client after this time at the latest.
 pub const TICKET_LIFE: Duration = Duration::from_secs(60);
@@ -62,7 +58,6 @@ const _: () = {
     // A member stops before the leader assumes that it has. The margin allows for clock drift.
     assert!(is_well_below(SHARED_TERM, SHARED_TIMEOUT));
     assert!(is_well_below(GRANT_TERM, SESSION_TIMEOUT));
-    assert!(is_well_below(OLD_REPLIES_TRUSTED, REPLIES_KEPT));
     assert!(is_well_below(MONITORS_TIMEOUT, DOWN_TIMEOUT));
 
     // The kernel caches under a shared lease, which ends before the session's grant term.

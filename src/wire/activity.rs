@@ -1,4 +1,4 @@
-//! The messages behind `okapifs who` and `okapifs top --all`. Level 5.
+//! The messages behind `okapifs who` and `okapifs top --all`.
 //!
 //! ```text
 //!   command                  leader                         each mount
@@ -27,7 +27,7 @@ const BYTES_PER_CALL: u64 = 64 << 10;
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Request {
-    /// Look up a stored name, or the inode itself if the name is empty. Since 0.4.0, a directory
+    /// Look up a stored name, or the inode itself if the name is empty. A directory
     /// also has the name `.`. Answered by [`Response::Entry`].
     Lookup { dir: Ino, name: Vec<u8> },
     /// Answered by [`Response::Who`].

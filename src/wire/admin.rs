@@ -103,36 +103,36 @@ pub enum Request {
     /// by [`Response::Lost`].
     Lost(Vec<StripeId>),
     /// Ask which failures the cluster can tolerate, now or without these servers. Answered by
-    /// [`Response::Outlook`]. Level 3.
+    /// [`Response::Outlook`].
     Outlook {
         /// The servers' names.
         without: Vec<String>,
     },
-    /// Make a snapshot of a volume. Answered by [`Response::Done`]. Level 3.
+    /// Make a snapshot of a volume. Answered by [`Response::Done`].
     CreateSnapshot {
         /// The volume's directory.
         directory: Ino,
         /// The snapshot's name.
         name: String,
     },
-    /// Delete a snapshot. Answered by [`Response::Done`]. Level 3.
+    /// Delete a snapshot. Answered by [`Response::Done`].
     DeleteSnapshot {
         /// The volume's directory.
         directory: Ino,
         /// The snapshot's name.
         name: String,
     },
-    /// Configure a volume's automatic snapshots. Answered by [`Response::Done`]. Level 3.
+    /// Configure a volume's automatic snapshots. Answered by [`Response::Done`].
     SetHistory {
         /// The volume's directory.
         directory: Ino,
         /// The number of days to keep them; 0 turns them off.
         days: u32,
     },
-    /// All snapshots. Answered by [`Response::Snapshots`]. Level 3.
+    /// All snapshots. Answered by [`Response::Snapshots`].
     Snapshots,
     /// Get the master key, which is generated on the first request. Answered by
-    /// [`Response::MasterKey`]. Level 3, like the next four requests.
+    /// [`Response::MasterKey`].
     MasterKey,
     /// Confirm that the caller has stored this master key safely. If the monitors have lost too
     /// many of the key's shares, they restore it from this request. Answered by [`Response::Done`].
@@ -146,32 +146,31 @@ pub enum Request {
     /// Rotate the key that encrypts a volume's contents. Answered by [`Response::Done`].
     NewKey { directory: Ino },
     /// Protect the daily snapshots of a volume for this many days; 0 ends that. Answered by
-    /// [`Response::SnapshotCreated`]. Level 4.
+    /// [`Response::SnapshotCreated`].
     Protect { directory: Ino, days: u32 },
-    /// All protected volumes. Answered by [`Response::Protections`]. Level 4.
+    /// All protected volumes. Answered by [`Response::Protections`].
     Protections,
-    /// The servers' own descriptions. Answered by [`Response::Descriptions`]. Level 4.
+    /// The servers' own descriptions. Answered by [`Response::Descriptions`].
     Descriptions,
     /// Have a node without a monitor start one that replaces this monitor. Answered by
     /// [`Response::Done`] once it has been enrolled, or by [`Response::NotFound`] if no node is
-    /// willing. Level 4.
+    /// willing.
     ReplaceMonitor { name: String },
     /// Manage mirrors and temporary snapshots. Answered by [`Response::Mirrors`],
-    /// [`Response::SnapshotCreated`] or [`Response::Done`]. Level 4.
+    /// [`Response::SnapshotCreated`] or [`Response::Done`].
     Mirror(mirrors::Request),
     /// Manage container volumes. Answered by [`Response::Containers`] or [`Response::Done`].
-    /// Level 4.
     Containers(containers::Request),
-    /// Like [`Self::Status`], but answered by [`Response::Overview`]. Level 5.
+    /// Like [`Self::Status`], but answered by [`Response::Overview`].
     Overview { node: String },
-    /// Ask what the programs on all mounts are doing. Answered by [`Response::Activity`]. Level 5.
+    /// Ask what the programs on all mounts are doing. Answered by [`Response::Activity`].
     Activity(activity::Request),
-    /// Manage the volumes of Kubernetes claims. Answered by [`Response::Claims`]. Level 5.
+    /// Manage the volumes of Kubernetes claims. Answered by [`Response::Claims`].
     Claims(claims::Request),
-    /// The servers' drives. Answered by [`Response::Drives`]. Level 6.
+    /// The servers' drives. Answered by [`Response::Drives`].
     Drives,
     /// List the files and snapshots that have data in up to 1,024 stripes. Answered by
-    /// [`Response::Holders`]. Level 6.
+    /// [`Response::Holders`].
     Holders {
         stripes: BTreeSet<StripeId>,
         /// The cursor from the previous reply; zeros in the first request.
@@ -229,31 +228,23 @@ pub enum Response {
     /// See [`Request::Snapshots`]: volume by volume, the oldest first.
     Snapshots(Vec<SnapshotStatus>),
     MasterKey(Secret),
-    /// Answers a [`Request::CreateSnapshot`] that was sent with an id. Level 4.
+    /// Answers a [`Request::CreateSnapshot`] that was sent with an id.
     SnapshotCreated {
         /// Mounts that were out of reach, as `host:mountpoint`. The snapshot may lack their unsaved
         /// writes.
         absent_mounts: Vec<String>,
     },
-    /// See [`Request::Protections`]. Level 4.
+    /// See [`Request::Protections`].
     Protections(Vec<Protection>),
-    /// Level 4.
     Descriptions(Vec<(ServerId, Description)>),
-    /// Level 4.
     Mirrors(Vec<Mirror>),
-    /// Level 4.
     Containers(containers::Listing),
-    /// Level 5.
     Overview(Box<Overview>),
-    /// When a container volume was created, in seconds since 1970. Level 5.
+    /// When a container volume was created, in seconds since 1970.
     Created(i64),
-    /// Level 5.
     Activity(activity::Response),
-    /// Level 5.
     Claims(claims::Response),
-    /// Level 6.
     Drives(Vec<(ServerId, Drive)>),
-    /// Level 6.
     Holders {
         found: Holders,
         /// The cursor for the next request; `None` at the end.
@@ -476,7 +467,7 @@ pub struct Status {
     pub balance: Option<BalanceStatus>,
 }
 
-/// A [`Status`] with the additions of level 5.
+/// A [`Status`] with the records of the machines.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Overview {
     pub status: Status,

@@ -31,16 +31,15 @@ pub(crate) enum Request {
     /// administrators. Answered by [`Response::Done`].
     Refresh,
     /// Run the notification program once. For administrators. Answered by [`Response::Notified`].
-    /// Level 5.
     TestNotification,
     /// Describe each listed process that has its inode open. For monitors. Answered by
-    /// [`Response::Holders`]. Level 5.
+    /// [`Response::Holders`].
     Holders(BTreeMap<u32, Ino>),
     /// Ask whether the machine is shutting down and has not reported [`Self::Unmounted`] yet. For
-    /// monitors, agents and clients. Answered by [`Response::IsUnmounting`]. Level 6.
+    /// monitors, agents and clients. Answered by [`Response::IsUnmounting`].
     IsUnmounting,
     /// The machine is shutting down, and its mounts have ended. For administrators. Answered by
-    /// [`Response::Peers`]. Level 6.
+    /// [`Response::Peers`].
     Unmounted,
 }
 
@@ -53,13 +52,11 @@ pub(crate) enum Response {
     Done,
     /// The call was refused.
     Refused(Refusal),
-    /// A sentence about the success or the failure, followed by the program's output. Level 5.
+    /// A sentence about the success or the failure, followed by the program's output.
     Notified(Result<String, String>),
-    /// Level 5.
     Holders(BTreeMap<u32, ProcessState>),
-    /// Level 6.
     IsUnmounting(bool),
-    /// The `host:port` of the cluster's other agents. Level 6.
+    /// The `host:port` of the cluster's other agents.
     Peers(BTreeSet<String>),
 }
 

@@ -1,4 +1,4 @@
-//! The requests with which the CSI driver manages Kubernetes claims and their snapshots. Level 5.
+//! The requests with which the CSI driver manages Kubernetes claims and their snapshots.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -10,7 +10,7 @@ pub enum Request {
     List { name: Option<String> },
     /// A change names the inode, so a late one cannot hit a newer volume with the same name.
     Change { directory: Ino, change: Change },
-    /// Asks when a volume's directory was created. Level 5.
+    /// Asks when a volume's directory was created.
     Created { directory: Ino },
 }
 

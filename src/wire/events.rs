@@ -36,36 +36,27 @@ pub enum EventKind {
     Rebalancing,
     /// Rebalancing has ended.
     Rebalanced,
-    /// An administrator was given the master key. Level 3.
+    /// An administrator was given the master key.
     KeyGiven,
-    /// A lent server has announced that it is going offline. Level 3.
+    /// A lent server has announced that it is going offline.
     ServerAway,
-    /// A machine has joined with a token, as a node or as a client. Level 4.
+    /// A machine has joined with a token, as a node or as a client.
     ClientJoined,
-    /// An administrator has revoked a client. Level 4.
+    /// An administrator has revoked a client.
     ClientRevoked,
-    /// History was dropped early, because space was short. Level 4.
+    /// History was dropped early, because space was short.
     HistoryDropped,
     /// A volume's protection was turned on or lifted, or a change to it was requested, cancelled
-    /// or applied. Level 4.
+    /// or applied.
     Protection,
     /// `okapifs recover` has replaced the monitors, or a server has returned with a newer state
-    /// than the recovered one. Level 4.
+    /// than the recovered one.
     Recovery,
     /// Nothing on a machine answers. Its servers and monitors then get no events of their own.
-    /// Level 4.
     MachineDown,
-    /// Level 4.
     MachineBack,
-    /// A container volume was deleted. Level 4.
+    /// A container volume was deleted.
     VolumeDeleted,
-}
-
-impl EventKind {
-    /// Returns the level that the cluster needs before this kind may be recorded.
-    pub(crate) fn since(self) -> u32 {
-        if self >= Self::ClientJoined { 4 } else { 1 }
-    }
 }
 
 /// An entry in the event log.

@@ -1,4 +1,4 @@
-//! The change feed behind `okapifs watch`. Level 5.
+//! The change feed behind `okapifs watch`.
 //!
 //! The leader records changes in memory while any client asks for them, and keeps no state for each
 //! watcher. The command polls through its mount, which decrypts the names. It reads an extended

@@ -323,7 +323,7 @@ mod tests {
                 C(u32),
             }
             let [(name, format)] = formats![Message];
-            format!("level 3\n{}\n", format.line(name, None))
+            format!("level 6\n{}\n", format.line(name, None))
         };
         {
             #[derive(Encode, Decode, Debug)]

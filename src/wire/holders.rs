@@ -1,5 +1,4 @@
 //! The files and snapshots that keep stripes alive, which `okapifs check` lists for lost data.
-//! Level 6.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Messages about the keys of encrypted volumes, all introduced at level 3. `crypto::volume`
+//! Messages about the keys of encrypted volumes. `crypto::volume`
 //! explains which process has each key.
 
 use bincode::{Decode, Encode};

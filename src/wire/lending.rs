@@ -1,5 +1,4 @@
-//! Messages for lent servers, which run on computers that come and go. All were introduced at
-//! level 3.
+//! Messages for lent servers, which run on computers that come and go.
 //!
 //! A client with permission to change everything can get a certificate for such a server without an
 //! administrator. The name identifies the server as lent. The monitors give it the class `lent`, so

@@ -132,41 +132,34 @@ pub enum Request {
         request: Vec<u8>,
     },
     /// Confirm that the client has released the locks of all files that were already closed when
-    /// [`Notice::LocksDoubted`] arrived. Answered by [`Response::Done`]. Since level 3.
+    /// [`Notice::LocksDoubted`] arrived. Answered by [`Response::Done`].
     LocksLookedAt {
         session: SessionId,
         /// The number from the notice.
         doubt: u64,
     },
-    /// Like [`Request::AgentHeartbeat`], and with the same reply, but also reports on the node's
-    /// servers. Level 3.
+    /// No longer sent. It keeps the numbers of the later variants.
     NodeHeartbeat(NodeHeartbeat),
     /// Enroll a lent server that the calling client will run. Answered by [`Response::Enrolled`].
-    /// Level 3.
     EnrollLent {
         /// The request for the server's certificate (PKCS#10, DER).
         request: Vec<u8>,
     },
     /// A lent server's announcement. Answered by [`Response::Done`], or by [`Response::ShardsLeft`]
-    /// while the server is still being drained. Level 3.
+    /// while the server is still being drained.
     Lending(Lending),
     /// [`Request::Admin`] for a change that may be sent again. It is applied once, and each
-    /// repetition gets the first outcome. Level 4.
+    /// repetition gets the first outcome.
     AdminOnce {
         /// Chosen at random for this change.
         id: u128,
         /// The change.
         request: admin::Request,
     },
-    /// Which other session has last taken a lock on each of these files? Answered by
-    /// [`Response::LastLockers`]. Level 4.
-    LastLockers {
-        session: SessionId,
-        /// At most [`MUTATIONS_MAX`].
-        inos: Vec<Ino>,
-    },
+    /// No longer sent. It keeps the numbers of the later variants.
+    LastLockers { session: SessionId, inos: Vec<Ino> },
     /// [`Request::Attach`] after [`Refusal::Detached`]. It names that refusal, because an older
-    /// attachment may arrive late, when the client has filled its cache again. Level 4.
+    /// attachment may arrive late, when the client has filled its cache again.
     Reattach {
         attach: Attach,
         /// The stamp in the refusal.
@@ -174,21 +167,19 @@ pub enum Request {
     },
     /// [`Request::Mutate`] for a rename that is sent while its file's last commit is in flight. The
     /// leader waits briefly for that commit. The reply is [`Errno::Busy`] unless the file that the
-    /// rename moves then contains the piece. Level 4.
+    /// rename moves then contains the piece.
     RenameAfter { session: SessionId, mutations: Vec<Mutation>, piece: LastPiece },
-    /// Answered by [`Response::Recovery`], and never forwarded to the leader. Level 4.
+    /// Answered by [`Response::Recovery`], and never forwarded to the leader.
     Recovery(recovery::Request),
-    /// A server describes itself. Answered by [`Response::Done`]. Level 4.
+    /// A server describes itself. Answered by [`Response::Done`].
     Describe { server: ServerId, description: Description },
     /// A member returns with its old key and a token. Answered by [`Response::Readmitted`].
-    /// Level 4.
     Readmit(trust::Readmit),
-    /// Answered by [`Response::Done`]. Level 4.
+    /// Answered by [`Response::Done`].
     TakeOver(TakeOver),
-    /// Like [`Request::NodeHeartbeat`]. Level 5.
+    /// Like [`Request::AgentHeartbeat`], and with the same reply, but also reports on the node.
     AgentReport(AgentReport),
     /// A stopped server moves to the caller's machine. Answered by [`Response::Readmitted`].
-    /// Level 5.
     MoveServer {
         name: String,
         /// A request for its certificate (PKCS#10, DER), which proves that the caller has its key.
@@ -196,22 +187,21 @@ pub enum Request {
     },
     /// [`Request::Mutate`] for at most [`CHAIN_MAX`] mutations, called links, that share one log
     /// entry. Only the first may wait for other sessions. A later link gets [`Errno::NotTried`] if
-    /// it would have to wait, or if the previous link has not succeeded in full. Level 5.
+    /// it would have to wait, or if the previous link has not succeeded in full.
     Chain { session: SessionId, mutations: Vec<Mutation> },
     /// A mount describes its programs. It never sends a report twice. Answered by
-    /// [`Response::Done`]. Level 5.
+    /// [`Response::Done`].
     Report { session: SessionId, report: Report },
-    /// [`Request::Register`] for a fast server. Level 5.
+    /// [`Request::Register`] for a fast server.
     RegisterFast(Register),
     /// [`Request::Heartbeat`] for a fast server, with the bytes of its packed shards and their
-    /// limit. Level 5.
+    /// limit.
     FastHeartbeat { heartbeat: Heartbeat, packs: Usage },
-    /// [`Request::OpenSession`] for a mount that takes or retakes the hold of a volume. Level 5.
+    /// [`Request::OpenSession`] for a mount that takes or retakes the hold of a volume.
     OpenHolding { client: ClientInfo, nonce: u128, hold: Hold },
     /// A server names its drive. This is not a sign that it works. Answered by [`Response::Done`].
-    /// Level 6.
     DescribeDrive { server: ServerId, epoch: Epoch, drive: Drive },
-    /// An agent asks where all agents listen. Answered by [`Response::Agents`]. Level 6.
+    /// An agent asks where all agents listen. Answered by [`Response::Agents`].
     Agents,
 }
 
@@ -277,23 +267,21 @@ pub enum Response {
     Certificate(String),
     /// The call was refused as a whole.
     Refused(Refusal),
-    /// [`Self::Answers`], and which directories are [common](super::leases::names_told_by). Since
-    /// level 3.
+    /// [`Self::Answers`], and which directories are [common](super::leases::names_told_by).
     CommonAnswers(Vec<Result<Answer, Errno>>, Leased, Vec<Ino>),
-    /// [`Self::Mutated`], and which directories are common. Since level 3.
+    /// [`Self::Mutated`], and which directories are common.
     CommonMutated(Vec<Result<Reply, Errno>>, Aftermath, Vec<Ino>),
     /// See [`Request::Lending`].
     ShardsLeft(u64),
-    /// One for each file, in order; `None` if the leader does not know. Level 4.
+    /// No longer sent. It keeps the numbers of the later variants.
     LastLockers(Vec<Option<SessionId>>),
-    /// Level 4.
     Recovery(recovery::Response),
     /// [`Self::HeartbeatReply`] with shards to delete, and the latest command that ordered one of
-    /// these deletions. Level 4.
+    /// these deletions.
     DeletionOrders(HeartbeatReply, OpSeq),
-    /// The member's new certificate, and the recovery that the monitors come from. Level 4.
+    /// The member's new certificate, and the recovery that the monitors come from.
     Readmitted(trust::Enrolled, Option<SignedNotice>),
-    /// The `host:port` of each agent that the leader knows, possibly more than once. Level 6.
+    /// The `host:port` of each agent that the leader knows, possibly more than once.
     Agents(Vec<String>),
 }
 
@@ -363,10 +351,10 @@ pub enum Refusal {
     #[error("{0}")]
     Malformed(String),
     /// The session has missed a recall, and the leader has revoked its shared leases. The client
-    /// must empty its cache and send [`Request::Reattach`] with this stamp. Level 4.
+    /// must empty its cache and send [`Request::Reattach`] with this stamp.
     #[error("this mount was silent for too long, and has to attach its session again")]
     Detached(LeaseStamp),
-    /// The mount has lost its hold, or did not get it. Level 5.
+    /// The mount has lost its hold, or did not get it.
     #[error("another node has taken this claim, or it was deleted: delete its pods on this node")]
     Fenced,
 }
@@ -390,7 +378,7 @@ pub struct NodeHeartbeat {
     pub absent: Vec<(String, Absence)>,
 }
 
-/// A [`NodeHeartbeat`] with the additions of level 5.
+/// A [`NodeHeartbeat`] with the rest of what an agent knows.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct AgentReport {
     pub heartbeat: NodeHeartbeat,
@@ -583,16 +571,16 @@ pub enum Notice {
     /// To all callers: the `host:port` of each monitor. Sent again whenever the list changes.
     Monitors(Vec<String>),
     /// To a client: its locks on this file are blocking another request. Release any that belong to
-    /// a closed file, then send [`Request::LocksLookedAt`]. Since level 3.
+    /// a closed file, then send [`Request::LocksLookedAt`].
     LocksDoubted {
         ino: Ino,
         /// Identifies this notice in the client's confirmation.
         doubt: u64,
     },
-    /// To a client: return this file's lock delegation. Level 5.
+    /// To a client: return this file's lock delegation.
     RecallLocks(Ino),
-    /// To a mount: report the locks, open files and waiting calls of its programs. Level 5.
+    /// To a mount: report the locks, open files and waiting calls of its programs.
     Inquiry(Inquiry),
-    /// To a mount: report the load of its programs for the next few seconds. Level 5.
+    /// To a mount: report the load of its programs for the next few seconds.
     Count,
 }

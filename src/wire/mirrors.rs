@@ -1,4 +1,4 @@
-//! The monitors' record of a mirror, and the requests of `okapifs mirror`. Level 4.
+//! The monitors' record of a mirror, and the requests of `okapifs mirror`.
 //!
 //! `diff` and `mirror` read *temporary snapshots*. Like history, such a snapshot is dropped when
 //! space is short, but it is not part of the history. It is deleted about ten minutes after its
@@ -18,14 +18,8 @@ pub(crate) const TOO_MANY_SNAPSHOTS: &str =
 pub(crate) const OF_ANOTHER_MACHINE: &str = "another machine has recorded this mirror";
 
 /// Follows the name of a mount in the answer to [`Request::Snapshot`], if that mount is connected
-/// but may not have saved its writes. Earlier releases print it as a part of the name.
+/// but may not have saved its writes.
 pub(crate) const STALLED: &str = " (its writes are waiting)";
-
-/// Returns true for the snapshot of a mirror of version 0.3.0 or earlier. Such a run does not know
-/// [`STALLED`], and could overwrite its only good copy of a file. Later names have more digits.
-pub(crate) fn needs_all_writes(name: &str) -> bool {
-    name.strip_prefix("_mirror-").is_some_and(|digits| digits.len() == 16)
-}
 
 /// The maximum length of each string in a [`Mirror`], in bytes.
 pub(crate) const TEXT_BYTES_MAX: usize = 1024;
@@ -44,7 +38,7 @@ pub enum Request {
     Forget {
         id: u32,
     },
-    /// Lists the mirrors that the client itself has recorded. Level 5.
+    /// Lists the mirrors that the client itself has recorded.
     ListOwn,
 }
 

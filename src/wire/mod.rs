@@ -60,9 +60,3 @@ pub(crate) mod trust;
 
 pub use codec::{DecodeError, decode, encode, encode_behind, try_encode};
 pub(crate) use codec::{decode_unbounded, encode_unbounded};
-
-/// The names under which [`deferred_ops`] was released.
-#[doc(hidden)]
-pub mod steps {
-    pub use super::deferred_ops::{DEFERRED_OPS_MAX as STEPS_MAX, DeferredOp as Step, Named};
-}

@@ -180,35 +180,35 @@ pub enum Op {
     /// [`Self::Release`] must follow either way.
     Hold { dir: Ino },
     /// Takes the place of a mutation whose process has died. Answered by that mutation's reply if
-    /// it was applied. Otherwise it never will be, and the answer is [`Errno::Stale`]. Level 4.
+    /// it was applied. Otherwise it never will be, and the answer is [`Errno::Stale`].
     Cancel,
     /// Replays a deferred change of attributes, except for attributes that another client has set
-    /// since. Answered by [`Reply::Inode`]. Level 5.
+    /// since. Answered by [`Reply::Inode`].
     RedoAttrs(Box<LostAttrs>),
     /// Like [`Clone`](Self::Clone), without the grant of `from`. Fails with [`Errno::Busy`] if that
-    /// file has another version, or if another session holds it. Level 5.
+    /// file has another version, or if another session holds it.
     CloneVersion { dv: DataVersion, range: CloneRange },
     /// Request a file's lock delegation, under which the mount decides all its locks. Answered by
-    /// [`Reply::Locks`], or by [`Errno::Busy`] if other sessions lock the file too. Level 5.
+    /// [`Reply::Locks`], or by [`Errno::Busy`] if other sessions lock the file too.
     HoldLocks { ino: Ino },
     /// Return a lock delegation with the locks that are held now, which replace the stored ones.
-    /// It has no effect without the delegation. Answered by [`Reply::Done`]. Level 5.
+    /// It has no effect without the delegation. Answered by [`Reply::Done`].
     ReturnLocks { ino: Ino, locks: Vec<LockRequest> },
     /// Reserve more of the file quota of a directory's volume, for deferred creations. Answered by
-    /// [`Reply::InodesReserved`]. Level 5.
+    /// [`Reply::InodesReserved`].
     ReserveInodes { dir: Ino },
-    /// Give up all inodes that the session has reserved. Answered by [`Reply::Done`]. Level 5.
+    /// Give up all inodes that the session has reserved. Answered by [`Reply::Done`].
     ReturnInodes,
     /// Like [`Hold`](Self::Hold), in order to set the attributes of the directory and its files. It
-    /// is also allowed with a subtree or a file quota. Level 5.
+    /// is also allowed with a subtree or a file quota.
     HoldAttrs { dir: Ino },
     /// Replace the session's locks on a file with the listed locks that are intact: this mount has
     /// had them, and no other mount has taken a conflicting lock since. They are set in order,
-    /// unless the file was freed. It never waits. Answered by [`Reply::Taken`]. Level 6.
+    /// unless the file was freed. It never waits. Answered by [`Reply::Taken`].
     Reclaim { ino: Ino, locks: Vec<LockRequest> },
     /// Like [`SetAttr`](Self::SetAttr), for a change of owner or group. It fails with
     /// [`Errno::Busy`] if the file has setuid, setgid or capabilities, which the mount must first
-    /// clear under the grant. Level 6.
+    /// clear under the grant.
     SetOwner { ino: Ino, changes: AttrChanges },
 }
 
@@ -346,7 +346,7 @@ pub enum RenameMode {
     NoReplace,
     /// Swap the two entries (`RENAME_EXCHANGE`).
     Exchange,
-    /// Leave a whiteout under the old name (`RENAME_WHITEOUT`). Level 4.
+    /// Leave a whiteout under the old name (`RENAME_WHITEOUT`).
     Whiteout(Whiteout),
 }
 

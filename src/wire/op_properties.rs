@@ -2,7 +2,7 @@
 //!
 //! Every `match` that classifies operations, here or elsewhere, names all variants. The compiler
 //! then lists the decisions that a new operation needs. With a wildcard, that operation would
-//! silently count as level 1, and be sent with plaintext names and unmapped IDs.
+//! silently be sent with plaintext names and unmapped IDs.
 
 #![warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 
@@ -10,59 +10,10 @@ use std::ops::Range;
 
 use super::deferred_ops::DeferredOp;
 use super::locks::SetLock;
-use super::mutations::{Create, Op, Rename, RenameMode};
-use crate::types::level::{
-    ALL_DEFER_LEVEL, CANCEL_LEVEL, CLONE_VERSION_LEVEL, COURTESY_LEVEL, LOCK_DELEGATIONS_LEVEL,
-    REDO_ATTRS_LEVEL, SET_OWNER_LEVEL, WHITEOUT_LEVEL,
-};
+use super::mutations::{Create, Op, Rename};
 use crate::types::{Ino, LockRequest};
 
 impl Op {
-    /// Returns the lowest level that supports this operation.
-    pub fn since(&self) -> u32 {
-        match self {
-            Self::CloneAsOf { .. }
-            | Self::SetHeld(_)
-            | Self::Steps(_)
-            | Self::Redo(_)
-            | Self::Hold { .. } => 3,
-            Self::Create(create) if create.wants_delegation() => 3,
-            Self::Rename(Rename { mode: RenameMode::Whiteout(_), .. }) => WHITEOUT_LEVEL,
-            Self::Cancel => CANCEL_LEVEL,
-            Self::RedoAttrs(_) => REDO_ATTRS_LEVEL,
-            Self::CloneVersion { .. } => CLONE_VERSION_LEVEL,
-            Self::HoldLocks { .. } | Self::ReturnLocks { .. } => LOCK_DELEGATIONS_LEVEL,
-            Self::ReserveInodes { .. } | Self::ReturnInodes | Self::HoldAttrs { .. } => {
-                ALL_DEFER_LEVEL
-            }
-            Self::Reclaim { .. } => COURTESY_LEVEL,
-            Self::SetOwner { .. } => SET_OWNER_LEVEL,
-            Self::Create(_)
-            | Self::TmpFile(_)
-            | Self::Link { .. }
-            | Self::Unlink { .. }
-            | Self::Rmdir { .. }
-            | Self::Rename(_)
-            | Self::SetAttr { .. }
-            | Self::Accessed { .. }
-            | Self::Truncate { .. }
-            | Self::Punch { .. }
-            | Self::Clone(_)
-            | Self::SetXattr { .. }
-            | Self::RemoveXattr { .. }
-            | Self::Commit(_)
-            | Self::Relocate(_)
-            | Self::Acquire { .. }
-            | Self::Release { .. }
-            | Self::SetMd5 { .. }
-            | Self::Reserve(_)
-            | Self::Lock(_)
-            | Self::LeaseInodes
-            | Self::LeaseStripes { .. }
-            | Self::CloseStripes { .. } => 1,
-        }
-    }
-
     /// Returns the names that this operation creates, removes or replaces, each with its directory.
     /// The names in deferred operations are not included.
     pub(crate) fn names(&self) -> Vec<(Ino, &[u8])> {
@@ -332,12 +283,6 @@ impl Op {
             | Self::ReturnInodes
             | Self::HoldAttrs { .. } => &[],
         }
-    }
-
-    /// The name under which [`Self::deferred_ops`] was released.
-    #[doc(hidden)]
-    pub fn steps(&self) -> &[DeferredOp] {
-        self.deferred_ops()
     }
 
     /// Returns true if the operation releases something that other sessions may be waiting for.

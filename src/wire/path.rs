@@ -1,4 +1,4 @@
-//! Paths as the monitors know them, with all that a mount needs to decrypt them. Level 5.
+//! Paths as the monitors know them, with all that a mount needs to decrypt them.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

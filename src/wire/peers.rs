@@ -61,14 +61,14 @@ pub(crate) enum Request {
     /// An origin has disconnected. Its number is never reused. Answered by [`Response::Done`].
     ForwardClosed { origin: u64 },
     /// Manage the master key shares that `to` holds. Accepted only from the leader. Answered by
-    /// [`Response::Parts`]. Level 3.
+    /// [`Response::Parts`].
     Parts { to: MonitorId, order: PartsOrder },
     /// Root on the caller's machine votes to lift the protection of a volume. Only the leader can
-    /// count the vote. Answered by [`Response::Done`]. Level 4.
+    /// count the vote. Answered by [`Response::Done`].
     LiftProtection { volume: VolumeId },
-    /// Answered by [`Response::Recovery`]. Level 4.
+    /// Answered by [`Response::Recovery`].
     Recovery(recovery::Request),
-    /// Ping the storage server with this name. Answered by [`Response::Pinged`]. Level 6.
+    /// Ping the storage server with this name. Answered by [`Response::Pinged`].
     PingServer { server: String, address: String },
 }
 
@@ -129,9 +129,7 @@ pub(crate) enum Response {
     /// says why.
     Unable(String),
     Parts(Vec<Part>),
-    /// Level 4.
     Recovery(Box<recovery::Response>),
-    /// Level 6.
     Pinged(Echo),
 }
 
@@ -216,7 +214,7 @@ pub(crate) enum Ask {
     /// [`Answer::Spooled`].
     Chunk(Chunk),
     /// Asks when the member last counted towards a majority for a leader of a term below `term`.
-    /// Answered by [`Answer::LastSupport`]. Level 5.
+    /// Answered by [`Answer::LastSupport`].
     LastSupport { term: u64 },
 }
 
@@ -293,7 +291,6 @@ pub(crate) enum Answer {
     Spooled(Spooled),
     /// This member cannot answer; the text says why.
     Unable(String),
-    /// Level 5.
     LastSupport {
         ago_ms: u64,
     },

@@ -94,7 +94,7 @@ pub enum Query {
     /// The key of an encrypted volume with the given `birth`, or the newest key for `None`.
     /// Answered by [`Answer::Key`].
     Key { volume: VolumeId, birth: Option<OpSeq> },
-    /// The permissions that guard an inode in a snapshot. Answered by [`Answer::Gates`]. Level 4.
+    /// The permissions that guard an inode in a snapshot. Answered by [`Answer::Gates`].
     Gates {
         snapshot: SnapshotId,
         /// The directory whose snapshots were entered.
@@ -103,10 +103,10 @@ pub enum Query {
         dir: Ino,
         ino: Ino,
     },
-    /// One page of a survey. Answered by [`Answer::Survey`]. Level 4.
+    /// One page of a survey. Answered by [`Answer::Survey`].
     Survey(Step),
     /// The changes below a directory since the cursor, or a first cursor. It never waits for
-    /// changes. Answered by [`Answer::Changes`]. Level 5.
+    /// changes. Answered by [`Answer::Changes`].
     Changes { dir: Ino, cursor: Option<feed::Cursor> },
 }
 

@@ -1,4 +1,4 @@
-//! The messages of a recovery from the loss of the monitors. Level 4.
+//! The messages of a recovery from the loss of the monitors.
 //!
 //! Monitors and servers answer the same [`Request`], whether or not the monitors have a leader. It
 //! travels in a variant of the callee's usual request.

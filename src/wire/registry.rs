@@ -1,4 +1,4 @@
-//! The monitors' knowledge of machines. Level 5.
+//! The monitors' knowledge of machines.
 //!
 //! A machine's ID is the name of the client that it got when it joined. Such a name is never
 //! reused.

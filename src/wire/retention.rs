@@ -1,4 +1,4 @@
-//! The protection of volumes, as the monitors report it. All of it is level 4.
+//! The protection of volumes, as the monitors report it.
 
 use std::fmt;
 use std::mem::discriminant;

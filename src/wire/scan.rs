@@ -1,9 +1,7 @@
 //! The progress of the scan with which a server starts.
 //!
-//! A server reports it as text in the heartbeat's `trouble`, because it must work beside monitors
-//! and commands of 0.2.0. Those know no other field, and they already give such a server no shards
-//! to rebuild. Newer programs recognize the text, and show it as a scan instead of a disk's
-//! failure.
+//! A server reports it as text in the heartbeat's `trouble`, whose format has no other field for it.
+//! The monitors and commands recognize the text, and show it as a scan instead of a disk's failure.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

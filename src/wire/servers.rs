@@ -47,7 +47,7 @@ pub struct Register {
     pub witnessed: Witnessed,
 }
 
-/// A server sends this after it has registered, and again after each change. Level 4.
+/// A server sends this after it has registered, and again after each change.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Description {
     /// Where the filesystem with its directory is mounted.
@@ -59,7 +59,7 @@ pub struct Description {
     pub following: Option<Following>,
 }
 
-/// The label of the drive that holds a server's directory, as far as its system knows it. Level 6.
+/// The label of the drive that holds a server's directory, as far as its system knows it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Drive {
     pub model: Option<String>,

@@ -50,7 +50,7 @@ pub enum Request {
     },
     /// Check that the server is alive. Answered by [`Response::Alive`].
     Ping,
-    /// Answered by [`Response::Recovery`]. Level 4.
+    /// Answered by [`Response::Recovery`].
     Recovery(recovery::Request),
 }
 
@@ -84,7 +84,6 @@ pub enum Response {
     },
     /// The call was refused.
     Refused(Refusal),
-    /// Level 4.
     Recovery(recovery::Response),
 }
 

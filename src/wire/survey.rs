@@ -1,4 +1,4 @@
-//! Surveys: the queries behind `okapifs diff`, `mirror` and `du`. Level 4.
+//! Surveys: the queries behind `okapifs diff`, `mirror` and `du`.
 //!
 //! A survey reads many records, so it is answered in [`Page`]s. The monitors keep nothing between
 //! two pages, and a new leader continues where the old one stopped. A survey of a snapshot that was

@@ -48,7 +48,7 @@ pub enum MemberKind {
 
 /// Asks for a new certificate for a member that still has its key: a server on the disk of a
 /// reinstalled machine, or any member after a recovery has made a new authority. The token must be
-/// valid, but is not used up. Level 4.
+/// valid, but is not used up.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Readmit {
     /// The secret of the token.
@@ -152,20 +152,20 @@ pub enum Request {
     },
     /// Permanently revokes all of a client's access. Answered by [`Response::Done`].
     RevokeClient { name: String },
-    /// Revokes a member for ever, if the cluster knows it. Answered by [`Response::Done`]. Level 4.
+    /// Revokes a member for ever, if the cluster knows it. Answered by [`Response::Done`].
     Revoke { kind: MemberKind, name: String },
-    /// Like [`Self::AddToken`]. A reusable token may have the lifetime [`FOREVER_S`]. Level 4.
+    /// Like [`Self::AddToken`]. A reusable token may have the lifetime [`FOREVER_S`].
     AddTokenWith { hash: TokenHash, lifetime_s: u64, grant: TokenGrant, terms: Terms },
     /// Sets the directory in which a client may manage container volumes. Answered by
-    /// [`Response::Done`]. Level 4.
+    /// [`Response::Done`].
     SetVolumes { name: String, path: Option<String> },
-    /// Answered by [`Response::Terms`]. Level 4.
+    /// Answered by [`Response::Terms`].
     Terms,
     /// Like [`Self::RevokeClient`], but the client's mounts save their changes first. It is refused
-    /// if they cannot. Level 5.
+    /// if they cannot.
     RetireClient { name: String },
     /// Restricts a client's mounts to the directory that has its subtree's path now, which
-    /// [`Self::SetClient`] does only for a new path. Answered by [`Response::Done`]. Level 6.
+    /// [`Self::SetClient`] does only for a new path. Answered by [`Response::Done`].
     ResolveSubtree { name: String },
 }
 
@@ -174,7 +174,7 @@ pub(crate) const FOREVER_S: u64 = u64::MAX;
 /// When such a token expires, in seconds since 1970.
 pub(crate) const NEVER_S: i64 = i64::MAX;
 
-/// The additions of level 4 to [`TokenGrant`], whose format is fixed.
+/// The later additions to [`TokenGrant`], whose format is fixed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Terms {
     /// Any number of clients may join with the token.
@@ -201,7 +201,6 @@ pub enum Response {
     },
     Tokens(Vec<TokenEntry>),
     Clients(Vec<ClientEntry>),
-    /// Level 4.
     Terms(AllTerms),
 }
 

@@ -23,7 +23,6 @@ tests![
     watch_prints_each_change_with_its_plain_name,
     touches_wake_a_watcher_and_change_nothing,
     moved_directories_stay_visible_beside_touches,
-    the_commands_say_what_to_upgrade,
     who_and_watch_find_the_files_of_a_mount_with_inode32,
 ];
 
@@ -233,13 +232,6 @@ fn moved_directories_stay_visible_beside_touches() {
         }
         rustix::io::read(&events, &mut [0; 4096]).ok()
     });
-}
-
-fn the_commands_say_what_to_upgrade() {
-    let cluster = Cluster::held_at(4, 1);
-    for command in [&["who"][..], &["top", "--all"], &["watch", &cluster.mnt().to_string_lossy()]] {
-        shows(&cluster, command, &["upgrade"]);
-    }
 }
 
 fn who_and_watch_find_the_files_of_a_mount_with_inode32() {

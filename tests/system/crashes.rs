@@ -22,7 +22,6 @@ tests![
     a_daemon_that_dies_in_a_notification_is_replaced,
     daemon_and_keeper_replace_each_other,
     five_deaths_in_a_row_park_unsaved_data,
-    a_crash_below_level_4_parks_unsaved_data,
     an_idle_journal_holds_no_memory: Waits,
 ];
 
@@ -215,17 +214,6 @@ fn five_deaths_in_a_row_park_unsaved_data() {
             ends(daemon);
         }
         send(monitor, libc::SIGCONT);
-        writer
-    });
-    assert_parked_and_mounted_again(&cluster, &mount, writer);
-}
-
-fn a_crash_below_level_4_parks_unsaved_data() {
-    let mut cluster = Cluster::held_at(3, 1);
-    let mount = without_agent(&mut cluster);
-    let writer = without_servers(&cluster, || {
-        let writer = Writer::start(&mount.at, "file");
-        send(mount.daemon(), libc::SIGKILL);
         writer
     });
     assert_parked_and_mounted_again(&cluster, &mount, writer);

@@ -213,9 +213,6 @@ fn keys_go_to_whom_they_concern() {
     assert!(said.contains("was revoked"), "{said}");
     let said = text(&mirror(&ours, "here").output().expect("run"));
     assert!(said.contains("is up to date") && !said.contains("out of reach"), "{said}");
-
-    let old = Cluster::held_at(2, 1);
-    refused(&old, &["volume", "set", &old.mnt().to_string_lossy(), "--encrypt"], "monitor-1");
 }
 
 /// Three monitors, and an encrypted root with one file.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success};
 use crate::common::disks::SmallDisk;
 use crate::common::files::{Random, copy};
 use crate::common::mounts::shell;
@@ -26,7 +26,6 @@ tests![
     five_times_their_capacity_passes_through_without_a_janitor,
     fast_servers_are_added_lost_and_drained,
     the_hard_disks_alone_open_a_recovered_cluster,
-    an_older_cluster_refuses_fast_servers_and_keeps_the_token,
 ];
 
 const MAIN: [&str; 3] = ["server-1", "server-host2", "server-host3"];
@@ -212,25 +211,6 @@ fn the_hard_disks_alone_open_a_recovered_cluster() {
         machines.have_done(number, &["server", "add", "--disk", &saved.to_string_lossy()]);
     }
     assert_eq!(intact_files(&mnt.join("files")), [true; 3]);
-}
-
-fn an_older_cluster_refuses_fast_servers_and_keeps_the_token() {
-    let cluster = Cluster::held_at(4, 1);
-    let refused = text(&cluster.okapifs(&["server", "add", "--fast"]));
-    assert!(refused.contains("needs a newer okapifs"), "{refused}");
-    assert!(!cluster.root().join("server-4").exists());
-
-    let token = cluster.okapifs(&["token", "new", "--role", "node"]).stdout;
-    let mut join = Command::new(OKAPIFS);
-    join.args(["join", cluster.status()["monitors"][0]["address"].as_str().expect("text")]);
-    join.arg(String::from_utf8(token).expect("UTF-8")).current_dir(cluster.scratch());
-    join.args(["--no-start", "--no-monitor", "--dir", "node", "--disk", "."]);
-    let mut with_fast = Command::new(OKAPIFS);
-    with_fast.args(join.get_args()).arg("--fast").current_dir(cluster.scratch());
-    let refused = text(&with_fast.output().expect("run"));
-    assert!(refused.contains("--fast needs a newer okapifs"), "{refused}");
-    assert!(!cluster.scratch().join("node").exists());
-    success(&mut join);
 }
 
 /// Returns the names and contents of 4 MiB of small files.

@@ -115,14 +115,8 @@ impl Room {
             });
             is_known.then_some(()).ok_or(text(&list))
         });
-        if self.is_current() {
-            // The command is refused without --yes, but names the machines that match.
-            self.wait_until_said(&format!("machine remove {name} --stolen"), id);
-        }
-    }
-
-    fn is_current(&self) -> bool {
-        self.program == Path::new(OKAPIFS)
+        // The command is refused without --yes, but names the machines that match.
+        self.wait_until_said(&format!("machine remove {name} --stolen"), id);
     }
 
     /// Returns the names of the monitors, of the servers in service, and of the valid clients.
@@ -185,22 +179,19 @@ fn replace_the_third(room: &mut Room) {
 }
 
 fn clone_the_fourth(room: &mut Room) {
-    // Older monitors let a copy take the original's place.
-    if room.is_current() {
-        shell(room.dir.path(), "mkdir copy; cp -a four/agent four/client four/server-four copy");
-        room.start_as("copy", (5, "attic"));
-        room.wait_until_said("status", "runs at 10.77.7.3:7002 and 10.77.7.5:7002");
-        assert!(!room.done("server list").contains("10.77.7.5"));
-    }
+    shell(room.dir.path(), "mkdir copy; cp -a four/agent four/client four/server-four copy");
+    room.start_as("copy", (5, "attic"));
+    room.wait_until_said("status", "runs at 10.77.7.3:7002 and 10.77.7.5:7002");
+    assert!(!room.done("server list").contains("10.77.7.5"));
 }
 
 fn no_label_harms_another_machine() {
-    run_commands_with_labels(Path::new(OKAPIFS), Path::new(OKAPIFS));
+    run_commands_with_labels(Path::new(OKAPIFS));
 }
 
-/// `founder` forms the cluster, which then runs `program`.
-pub(crate) fn run_commands_with_labels(founder: &Path, program: &Path) {
-    let mut room = Room::new(founder);
+/// `founder` forms the cluster, which then runs this program.
+pub(crate) fn run_commands_with_labels(founder: &Path) {
+    let (mut room, program) = (Room::new(founder), Path::new(OKAPIFS));
     room.join("two", (2, "two"), "");
     room.join("three", (3, "three"), "");
     room.join("four", (4, "four"), "--no-monitor");
@@ -209,7 +200,10 @@ pub(crate) fn run_commands_with_labels(founder: &Path, program: &Path) {
         room.labels.keys().for_each(|id| drop(success(room.on(id, "down").arg(id))));
         room.program = program.to_owned();
         room.labels.keys().for_each(|id| room.start(id));
-        room.wait_until_said("status", &format!("health ok  level {}", crate::released::LEVEL));
+        room.wait_until_said(
+            "status",
+            &format!("health ok  level {}", crate::common::releases::LEVEL),
+        );
     }
     ["two", "three", "four"].iter().for_each(|id| room.wait_until_known(id));
 
@@ -223,8 +217,7 @@ pub(crate) fn run_commands_with_labels(founder: &Path, program: &Path) {
             said += &format!("$ {line}\n{}", text(&room.run(&line)));
             assert_eq!(&bystanders - &room.members(), BTreeSet::new(), "{said}");
         }
-        // Older monitors know fewer labels, so more commands refuse.
-        assert!(!room.is_current() || room.members().is_disjoint(&doomed), "{said}");
+        assert!(room.members().is_disjoint(&doomed), "{said}");
     }
 }
 

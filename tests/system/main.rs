@@ -45,9 +45,11 @@ mod mount;
 mod mounting;
 mod network;
 mod nodes;
+mod older_release;
 mod overlay_failover;
 mod policies;
 mod posix;
+mod previous_release;
 mod privacy;
 mod programs;
 mod races;
@@ -118,6 +120,8 @@ const TESTS: &[(&str, &[Test])] = &[
     ("upgrade", upgrade::TESTS),
     ("scans", scans::TESTS),
     ("released", released::TESTS),
+    ("previous_release", previous_release::TESTS),
+    ("older_release", older_release::TESTS),
     ("races", races::TESTS),
     ("sharing", sharing::TESTS),
     ("mounting", mounting::TESTS),

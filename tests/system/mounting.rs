@@ -38,16 +38,19 @@ fn remount(at: &Path, options: &str) {
 }
 
 fn a_replaced_mount_keeps_its_options() {
-    options_are_kept(Cluster::supervised(3, 2, 1));
-    // Below level 4, both signals lead to a new mount.
-    options_are_kept(Cluster::held_at(3, 1));
+    options_are_kept(true);
+    options_are_kept(false);
 }
 
-fn options_are_kept(mut cluster: Cluster) {
+fn options_are_kept(has_journal: bool) {
+    let mut cluster = Cluster::supervised(3, 2, 1);
     for at in [cluster.mount_root_with("nodev"), cluster.mnt()] {
         let mount = Mount::of(&cluster, &at);
         let options =
             || success(Command::new("findmnt").args(["-no", "VFS-OPTIONS,FS-OPTIONS"]).arg(&at));
+        if !has_journal {
+            mount.forbid_journals();
+        }
         remount(&at, "ro,noexec,sync");
         let remounted = options();
         for signal in [libc::SIGUSR2, libc::SIGKILL] {
@@ -126,9 +129,11 @@ fn an_nfs_server_with_delegations_causes_one_warning() {
 }
 
 fn a_replaced_mount_repeats_no_metric() {
-    let cluster = Cluster::held_at(3, 1);
+    let cluster = Cluster::supervised(3, 2, 1);
     let _keeps_the_old_process = File::create(cluster.mnt().join("open")).expect("created");
-    Mount::of(&cluster, &cluster.mnt()).replace(libc::SIGUSR2);
+    let mount = Mount::of(&cluster, &cluster.mnt());
+    mount.forbid_journals();
+    mount.replace(libc::SIGUSR2);
     fs::write(cluster.mnt().join("file"), "1234567").expect("written");
     let page = text(&cluster.okapifs(&["metrics"]));
     let mut seen = BTreeSet::new();

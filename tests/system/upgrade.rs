@@ -1,8 +1,8 @@
 //! Tests of rolling upgrades. Nodes move to the next release while programs run, and are downgraded
-//! while that is still possible. Until the level has risen, an upgrade creates a new mount;
+//! while that is still possible. Without a journal, an upgrade creates a new mount;
 //! [`crate::handover`] tests the usual way.
 //!
-//! The older release is simulated by monitors that are pinned to its compatibility level. They
+//! The previous release is simulated by monitors that are pinned to its compatibility level. They
 //! count as monitors of that level, and behave exactly as the others expect such a monitor to
 //! behave.
 
@@ -14,16 +14,15 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success, text};
+use crate::common::daemons::Mount;
 use crate::common::files::make_tree;
 use crate::common::load;
 use crate::common::programs::{Rounds, Waits};
+use crate::common::releases::{LEVEL, PREVIOUS_LEVEL};
 use crate::common::runner::{long, tests};
 use crate::common::wait_for;
 use serde_json::Value;
 
-/// The levels of the two releases.
-const OLD: u64 = 3;
-const NEW: u64 = okapifs::types::Levels::OURS.newest as u64;
 /// What is promised of operations that wait for a new leader, on a machine with nothing else to do.
 const PROMISED: Duration = Duration::from_secs(3);
 /// What is asked of a busy one.
@@ -40,7 +39,7 @@ tests![
 ];
 
 fn monitors_are_upgraded_one_by_one() {
-    let mut cluster = Cluster::held_at(3, 3);
+    let mut cluster = Cluster::held_back(3);
     let source = cluster.scratch().join("source");
     make_tree(&source, 60, 2, 7);
     assert_eq!(behind(&cluster), MONITORS.len());
@@ -61,7 +60,7 @@ fn monitors_are_upgraded_one_by_one() {
     }
     wait_for("the level has risen", Duration::from_secs(10), || {
         let status = cluster.status();
-        (status["level"] == NEW && status["rise"].is_null()).then_some(())
+        (status["level"] == LEVEL && status["rise"].is_null()).then_some(())
     });
     // On connections of the new level.
     load.work_on(A_WHILE);
@@ -77,8 +76,8 @@ fn monitors_are_upgraded_one_by_one() {
 /// How many monitors the level waits for; all is as before the upgrade as long as there are any.
 fn behind(cluster: &Cluster) -> usize {
     let status = cluster.status();
-    assert_eq!(status["level"], OLD, "{status}");
-    assert_eq!(status["rise"]["to"], NEW, "{status}");
+    assert_eq!(status["level"], PREVIOUS_LEVEL, "{status}");
+    assert_eq!(status["rise"]["to"], LEVEL, "{status}");
     let waits_for = status["rise"]["waits_for"].as_array().expect("a list");
     let mut names = waits_for.iter().filter_map(Value::as_str);
     assert!(names.all(|name| name.starts_with("monitor-")), "{status}");
@@ -109,7 +108,7 @@ pub(crate) fn restart(cluster: &Cluster, name: &str) {
 fn hold(cluster: &Cluster, name: &str, held: bool) {
     let path = cluster.root().join(name).join("monitor.toml");
     let text = fs::read_to_string(&path).expect("read");
-    let key = format!("hold_level = {OLD}\n");
+    let key = format!("hold_level = {PREVIOUS_LEVEL}\n");
     let text = if held { format!("{text}{key}") } else { text.replace(&key, "") };
     fs::write(&path, text).expect("written");
 }
@@ -127,8 +126,9 @@ fn too_late_to_go_back(cluster: &Cluster) {
 }
 
 fn mounts_are_replaced_while_in_use() {
-    let mut cluster = Cluster::held_at(3, 1);
+    let mut cluster = Cluster::installed(3, 2, 1);
     let mnt = cluster.mnt();
+    Mount::of(&cluster, &mnt).forbid_journals();
     let source = cluster.scratch().join("source");
     make_tree(&source, 60, 2, 7);
     // The kernel refuses a hard link across the swap: see docs/reference/compatibility.md.
@@ -206,8 +206,9 @@ fn one_command_upgrades_a_machine() {
 }
 
 fn a_mount_without_agent_is_replaced() {
-    let mut cluster = Cluster::held_at(3, 1);
+    let mut cluster = Cluster::installed(3, 2, 1);
     let mnt = cluster.mount_root_with("noatime");
+    Mount::of(&cluster, &mnt).forbid_journals();
     let pid = || {
         let text = fs::read(cluster.root().join("run/mount-other1.json")).expect("read");
         let told: Value = serde_json::from_slice(&text).expect("a run file");

@@ -10,9 +10,9 @@ use super::{collect, none};
 const WORDS_MAX: usize = 52_000;
 
 /// Returns each page's path in the repository, and its text.
-fn pages() -> Vec<(String, String)> {
+pub(super) fn pages() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let outside_docs = ["README.md", "CONTRIBUTING.md", "tests/guarantees.md"];
+    let outside_docs = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "tests/guarantees.md"];
     let mut pages = Vec::from(outside_docs.map(str::to_owned));
     for dir in ["docs", "docs/reference", "docs/internals"] {
         for entry in fs::read_dir(root.join(dir)).expect("docs can be read") {

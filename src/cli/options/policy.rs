@@ -5,7 +5,6 @@ use anyhow::{Context, bail};
 use crate::host::text::print;
 use crate::host::text::words::{self, yes_or_no};
 use crate::tools::admin::{Admin, payload};
-use crate::types::level::SUBTREE_LEVEL;
 use crate::types::{ClientPolicy, IdRange, Ino};
 use crate::wire::activity;
 use crate::wire::admin::{Request, Response};
@@ -82,7 +81,7 @@ pub(crate) async fn warn_of_missing_subtree(
     admin: &Admin,
     policy: &ClientPolicy,
 ) -> anyhow::Result<()> {
-    if policy.subtree.is_empty() || admin.level() < SUBTREE_LEVEL {
+    if policy.subtree.is_empty() {
         return Ok(());
     }
     let (path, mut dir) = (String::from_utf8_lossy(&policy.subtree), Ino::ROOT);

@@ -46,7 +46,7 @@ pub(crate) struct Losses {
     count: u64,
     /// The count when the latest reconnect began.
     count_before_recovery: u64,
-    /// Whether a directory has lost something since the last fdatasync of any directory.
+    /// Unused, but part of the journal's format.
     has_directory_loss: bool,
     /// Inodes with a loss that no call has reported yet, until the guard ends.
     unreported: HashSet<Ino>,
@@ -99,24 +99,17 @@ impl LossTracker {
         (Losses { guard: None, ..self.refusals.clone() }, self.reports.clone())
     }
 
-    /// Continues from another process's rows. Version 0.3.0 has no [`Reports`].
+    /// Continues from another process's rows.
     pub(crate) fn inherited(refusals: Option<Losses>, reports: Option<Reports>) -> Self {
-        let refusals = refusals.unwrap_or_default();
-        let reports = reports.unwrap_or_else(|| Reports {
-            lost: refusals.unreported.iter().copied().collect(),
-            has_other_loss: refusals.has_directory_loss,
-            ..Reports::default()
-        });
-        Self { refusals, reports }
+        Self { refusals: refusals.unwrap_or_default(), reports: reports.unwrap_or_default() }
     }
 
     /// Returns numbers that change whenever [`Self::for_successor`] does.
-    pub(crate) fn summary(&self) -> [u64; 10] {
+    pub(crate) fn summary(&self) -> [u64; 9] {
         let Self { refusals, reports } = self;
         [
             refusals.count,
             refusals.count_before_recovery,
-            refusals.has_directory_loss.into(),
             refusals.unreported.len() as u64,
             refusals.names.len() as u64,
             refusals.directories.len() as u64,
@@ -225,21 +218,15 @@ impl LossTracker {
         self.refusals.directories.remove(&dir) | self.take_unreported()
     }
 
-    /// Like [`Self::take_for_directory`], for the losses of all directories.
-    pub(crate) fn take_for_any_directory(&mut self) -> bool {
-        self.take_unreported() | std::mem::take(&mut self.refusals.has_directory_loss)
-    }
-
     /// Decides whether `okapifs sync` fails. The failure reports every loss, and ends the guard.
     pub(crate) fn take_all(&mut self) -> bool {
         self.end_guard();
-        self.refusals.has_directory_loss = false;
         let Reports { lost, refused, has_other_loss, .. } = std::mem::take(&mut self.reports);
         has_other_loss || !lost.is_empty() || !refused.is_empty()
     }
 
     fn note_other_loss(&mut self) {
-        (self.refusals.has_directory_loss, self.reports.has_other_loss) = (true, true);
+        self.reports.has_other_loss = true;
     }
 
     fn take_guarded(&mut self, names: &[Name<'_>], now: Duration) -> bool {
@@ -334,7 +321,6 @@ mod tests {
         for start in [0, 100] {
             losses.note_file(FILE);
             assert_eq!([(); 2].map(|()| losses.take_for_directory(DIR)), [true, false]);
-            assert!(!losses.take_for_any_directory());
             assert!(refuses(&mut losses, "a", start) && !refuses(&mut losses, "b", start + 10));
         }
         losses.discarded(FILE);
@@ -345,7 +331,7 @@ mod tests {
     fn an_fsync_does_not_report_a_lost_name() {
         let mut losses = lost_name();
         losses.reported(FILE);
-        assert!(losses.take_for_any_directory() && losses.take_all());
+        assert!(losses.take_all());
     }
 
     #[test]
@@ -354,16 +340,6 @@ mod tests {
         (0..=LISTED_MAX as u64).for_each(|ino| losses.note_failed_write(Ino(ino)));
         assert!(losses.reports.refused.is_empty() && !refuses(&mut losses, "a", 0));
         assert!(losses.take_all());
-    }
-
-    #[test]
-    fn the_losses_of_an_older_release_are_reported() {
-        let (mut data, mut name) = (LossTracker::default(), lost_name());
-        data.note_file(FILE);
-        name.reported(FILE);
-        for old in [data, name] {
-            assert!(LossTracker::inherited(Some(old.refusals), None).take_all());
-        }
     }
 
     #[test]

@@ -6,7 +6,6 @@ use crate::client::fs::dirty_attrs::LocalChanges;
 use crate::client::fs::{Fs, Requester};
 use crate::client::journal::requests::{Receipt, Step};
 use crate::env::sometimes;
-use crate::types::level::ALL_DEFER_LEVEL;
 use crate::types::{Attr, Errno, Ino, SessionId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::{AttrChanges, HeldAttrs, Op, Reply};
@@ -81,7 +80,6 @@ impl Fs {
 
     fn is_in_burst(&self, entries: u64) -> bool {
         let (thread, now) = (Requester::current().thread, self.session.monotonic());
-        self.session.has_level(ALL_DEFER_LEVEL)
-            && self.session.deferred.bursts.lock().qualifies(thread, entries, now)
+        self.session.deferred.bursts.lock().qualifies(thread, entries, now)
     }
 }

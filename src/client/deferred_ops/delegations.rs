@@ -169,12 +169,6 @@ impl DeferredOps {
             && !self.crossing.contains(&dir)
     }
 
-    /// The name under which [`Self::is_delegated`] was released.
-    #[doc(hidden)]
-    pub fn holds(&self, dir: Ino, session: SessionId) -> bool {
-        self.is_delegated(dir, session)
-    }
-
     /// Called before a name in `dir` is removed or renamed. Returns true if the caller should send
     /// [`Op::Hold`] first.
     pub fn asks_for(&mut self, dir: &Attr, session: SessionId, now: Duration) -> bool {

@@ -10,7 +10,6 @@ use crate::client::fs::dirty_attrs::is_quiet;
 use crate::client::journal::requests::{self, Receipt, Step};
 use crate::env::sometimes;
 use crate::types::acl::DEFAULT_ACL;
-use crate::types::level::ALL_DEFER_LEVEL;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp};
 use crate::wire::deferred_ops::{DeferredOp, Named};
 use crate::wire::mutations::{Create, Op};
@@ -30,7 +29,7 @@ impl Fs {
             && self.may_defer();
         let parent = self.session.leases.cache.lock().attr(dir).cloned();
         let Some(parent) = parent.filter(|_| may_defer) else { return Ok(None) };
-        if parent.xattrs > 0 && self.session.has_level(ALL_DEFER_LEVEL) {
+        if parent.xattrs > 0 {
             // This fills the cache. If it fails, the creation cannot be predicted and is sent.
             let query = Query::GetXattr { ino: dir, name: DEFAULT_ACL.to_vec() };
             drop(self.session.query_cached(query).await);
@@ -103,12 +102,6 @@ impl Fs {
         self.removed.remember(Attr { ctime, ..attr });
         self.session.leases.forget_space();
         Some(ino)
-    }
-
-    /// The name under which [`Self::remove_deferred`] was released.
-    #[doc(hidden)]
-    pub async fn remove_held(&self, parent: Ino, name: &[u8], is_directory: bool) -> Option<Ino> {
-        self.remove_deferred(parent, name, is_directory).await
     }
 
     /// Renames within a directory locally, if the directory is delegated or can be, and the new

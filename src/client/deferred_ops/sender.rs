@@ -15,7 +15,6 @@ use crate::client::reconnect::Reconnector;
 use crate::client::session::{Coupling, Session};
 use crate::env::sometimes;
 use crate::env::task;
-use crate::types::level::REDO_ATTRS_LEVEL;
 use crate::types::{Ino, SessionId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
@@ -103,8 +102,7 @@ async fn replay(reconnector: &Reconnector, Refused { mut batch, are_in_doubt }: 
     if let Some(first) = batch.first() {
         log::warn!("{} metadata operations were refused, and are replayed one by one", batch.len());
         // The next process would send the operations of a live session as a batch again.
-        let can_resume = first.session != session.id() && session.has_level(REDO_ATTRS_LEVEL);
-        if are_in_doubt || !can_resume {
+        if are_in_doubt || first.session == session.id() {
             journal.put((), &OpsInDoubt);
         }
     }

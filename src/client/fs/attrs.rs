@@ -19,7 +19,6 @@ use crate::client::journal::{JournaledMap, Row};
 use crate::client::mutex::Mutex;
 use crate::client::session::unpack;
 use crate::env::sometimes;
-use crate::types::level::SET_OWNER_LEVEL;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
 use crate::wire::mutations::{AttrChanges, Op, Reply};
 use crate::wire::queries::{Answer, Query, Space};
@@ -344,7 +343,7 @@ impl Fs {
             if first.is_none() || self.session.changed_earlier(Step::Inode).is_some() {
                 return change.await;
             }
-            if changes.uid.or(changes.gid).is_some() && self.session.has_level(SET_OWNER_LEVEL) {
+            if changes.uid.or(changes.gid).is_some() {
                 match self.change_inode_in(session, ino, &Op::SetOwner { ino, changes }).await {
                     Err(Errno::Busy) => {
                         sometimes!("a chown meets a file with privileges");

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::Fs;
 use crate::client::session::unpack;
-use crate::types::level::SNAPSHOTS_LEVEL;
 use crate::types::{Errno, Ino};
 use crate::wire::admin::{Request, Response};
 
@@ -33,9 +32,6 @@ impl Fs {
     /// Returns the days of history of the volume that contains an inode.
     pub(super) async fn history_days(&self, ino: Ino) -> Result<u32, Errno> {
         let volume = self.getattr(ino).await?.volume;
-        if !self.session.has_level(SNAPSHOTS_LEVEL) {
-            return Ok(0);
-        }
         let question = Request::Outlook { without: Vec::new() };
         let outlook = unpack!(Response::Outlook, self.ask_seldom(&self.outlook, question).await)?;
         let found = outlook.volumes.iter().find(|one| one.id == volume);

@@ -10,7 +10,6 @@ use crate::client::core::grant::Grant;
 use crate::client::file::{File, FileState};
 use crate::client::journal::requests;
 use crate::env::sometimes;
-use crate::types::level::ALL_DEFER_LEVEL;
 use crate::types::limits::CAPABILITY;
 use crate::types::{Attr, Errno, FileKind, Ino};
 use crate::wire::lost_attrs::SPECIAL_BITS;
@@ -21,8 +20,6 @@ use crate::wire::queries::Query;
 #[derive(Clone, Copy)]
 pub(crate) struct LocalChanges {
     pub(crate) changes: AttrChanges,
-    /// An ACL depends on the mode, and older monitors let other mounts read it without a recall.
-    allows_xattrs: bool,
     /// A new owner or group takes a file's capabilities away, which only the monitors can do.
     may_take_capabilities: bool,
 }
@@ -32,7 +29,7 @@ impl LocalChanges {
     /// and involve no special mode bits.
     pub(crate) fn suit(&self, attr: &Attr) -> bool {
         let keeps_xattrs = attr.kind == FileKind::Directory || !self.may_take_capabilities;
-        (attr.xattrs == 0 || self.allows_xattrs && keeps_xattrs)
+        (attr.xattrs == 0 || keeps_xattrs)
             && (attr.mode | self.changes.mode.unwrap_or(0)) & SPECIAL_BITS == 0
     }
 }
@@ -47,7 +44,6 @@ impl Fs {
             || self.session.cached(&Query::GetXattr { ino, name: CAPABILITY.to_vec() });
         Some(LocalChanges {
             changes: self.session.id_map().as_shown(changes)?,
-            allows_xattrs: self.session.has_level(ALL_DEFER_LEVEL),
             may_take_capabilities: changes.uid.or(changes.gid).is_some()
                 && !matches!(capability(), Some(Err(Errno::NoAttribute))),
         })

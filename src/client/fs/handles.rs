@@ -321,13 +321,12 @@ impl Fs {
         if !awaits_answer() {
             return Err(Errno::Interrupted);
         }
-        let reported = self.tell_losses().and(self.session.report_loss(LossTracker::take_all));
+        let reported = self.collect_failures().and(self.session.report_loss(LossTracker::take_all));
         reported.and(self.session.journal.earlier_failure()).and(synced)
     }
 
-    /// Fails once if there is an earlier loss that has not been reported. `okapifs sync` still
-    /// reports that loss afterwards.
-    pub fn tell_losses(&self) -> Result<(), Errno> {
+    /// Fails once if a file has a failed write that has not been reported.
+    fn collect_failures(&self) -> Result<(), Errno> {
         let (journal, mut outcome) = (&self.session.journal, Ok(()));
         for file in self.files.all() {
             let mut state = file.state.lock();
@@ -336,7 +335,7 @@ impl Fs {
                 journal.record_file(file.ino, &state);
             }
         }
-        self.session.report_loss(LossTracker::take_for_any_directory).and(outcome)
+        outcome
     }
 
     /// Commits a file's dirty data. A failure is reported here, and again through the file's

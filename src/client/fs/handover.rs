@@ -63,9 +63,9 @@ impl Frozen<'_> {
 }
 
 impl Fs {
-    /// Returns true if the cluster's level allows a handover.
+    /// Returns true if the journal has all that a handover needs.
     pub(crate) fn can_hand_over(&self) -> bool {
-        self.session.can_be_taken_over()
+        self.journal().is_complete()
     }
 
     /// Returns the name and cluster of the certificate, and the mount's root. A successor must have

@@ -215,7 +215,7 @@ impl Fs {
 
     /// Returns true if a change of names or attributes may return before the monitors have it.
     pub(super) fn may_defer(&self) -> bool {
-        !self.is_dirsync() && !Requester::current().is_nfs_server && self.session.allows_deferring()
+        !self.is_dirsync() && !Requester::current().is_nfs_server && self.session.is_working()
     }
 
     fn must_be_writable(&self) -> Result<(), Errno> {

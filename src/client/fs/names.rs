@@ -11,7 +11,6 @@ use crate::client::locks::wal::Database;
 use crate::client::rider::Rider;
 use crate::client::session::{unpack, wrong_reply};
 use crate::env::sometimes;
-use crate::types::level::{CHAINS_LEVEL, RENAME_AFTER_LEVEL, WHITEOUT_LEVEL};
 use crate::types::limits::NAME_MAX;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
 use crate::wire::metadata::MUTATIONS_MAX;
@@ -247,9 +246,6 @@ impl Fs {
         self.may_create(names[1].1)?;
         let attempt = |session| async move {
             let Some(owner) = whiteout else { return self.rename_in(session, names, mode).await };
-            if !self.session.has_level(WHITEOUT_LEVEL) {
-                return Err(Errno::Invalid);
-            }
             let (ino, Caller { uid, gid, .. }) = (self.session.next_inode().await?, owner);
             let whiteout = Whiteout { ino, uid, gid, replaces: mode.replaces() };
             self.rename_in(session, names, RenameMode::Whiteout(whiteout)).await
@@ -474,12 +470,8 @@ impl Fs {
         file: &Arc<File>,
     ) -> Result<Vec<Ino>, Errno> {
         let before = file.state.lock().failures.count();
-        let may_follow = self.session.has_level(RENAME_AFTER_LEVEL);
         let mut chained = None;
-        if self.session.has_level(CHAINS_LEVEL)
-            && !rename.parent.is_past()
-            && !rename.new_parent.is_past()
-        {
+        if !rename.parent.is_past() && !rename.new_parent.is_past() {
             let losing = self.keep_what_is_open(rename.new_parent, &rename.new_name).await?;
             let (ops, losses) = (vec![Op::Rename(rename.clone())], self.session.losses().count());
             let (rider, pending) = Rider::new(ops, session, losses);
@@ -488,7 +480,7 @@ impl Fs {
         }
         let last = tokio::select! {
             () = self.flusher.flush(file) => None,
-            last = file.when(|state| state.last_piece()), if may_follow => Some(last),
+            last = file.when(|state| state.last_piece()) => Some(last),
         };
         if let Some((pending, _losing)) = chained {
             file.state.lock().rider = None;

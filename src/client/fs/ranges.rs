@@ -15,7 +15,6 @@ use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
 use crate::client::journal::requests::{Receipt, Step, without_receipts};
 use crate::client::session::unpack;
-use crate::types::level::CLONE_VERSION_LEVEL;
 use crate::types::limits::FILE_BYTES_MAX;
 use crate::types::{Attr, Errno, Ino, SessionId, Timestamp, VolumeId};
 use crate::wire::mutations::{CloneRange, Op, Reply};
@@ -188,7 +187,7 @@ impl Fs {
         let is_one = range.from == range.to;
         let _second_order = if is_one { None } else { Some(second.order.lock().await) };
         let is_unheld = from.state.lock().grant.is_unheld();
-        if is_unheld && !is_one && self.session.has_level(CLONE_VERSION_LEVEL) {
+        if is_unheld && !is_one {
             let Attr { dv, size, volume, .. } = self.attr(range.from).await?;
             let op = |range| Op::CloneVersion { dv, range };
             match self.copy_unheld(step, session, (volume, size), to, range, op).await {

@@ -9,7 +9,6 @@ use super::{Fs, Listing};
 use crate::client::session::{Session, unpack};
 use crate::client::snapshot_dir::{Shown, SnapshotHold};
 use crate::env::sometimes;
-use crate::types::level::GATES_LEVEL;
 use crate::types::limits::SNAPDIR;
 use crate::types::{Attr, Errno, FileKind, Gates, Ino};
 use crate::wire::metadata::MUTATIONS_MAX;
@@ -119,7 +118,7 @@ impl Fs {
     /// Returns the gates of an inode in a snapshot, once for each path by which it was found. The
     /// answer is never cached, so that a `chmod` on any machine counts at once.
     pub(crate) async fn gates(&self, ino: Ino) -> Result<Vec<Gates>, Errno> {
-        if !self.session.has_level(GATES_LEVEL) || self.lists_snapshots(ino) {
+        if self.lists_snapshots(ino) {
             return Ok(vec![Gates::default()]);
         }
         let queries = self.session.past.gates(ino);

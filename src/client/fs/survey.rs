@@ -5,7 +5,6 @@ use data_encoding::HEXLOWER;
 use super::Fs;
 use crate::client::session::unpack;
 use crate::types::Errno;
-use crate::types::level::SURVEY_LEVEL;
 use crate::wire::queries::{Answer, Query};
 use crate::wire::survey::{Page, Step};
 use crate::wire::{decode, encode};
@@ -13,9 +12,6 @@ use crate::wire::{decode, encode};
 impl Fs {
     /// Returns one page of a survey, with its names decrypted.
     pub(crate) async fn survey(&self, step: Step) -> Result<Page, Errno> {
-        if !self.session.has_level(SURVEY_LEVEL) {
-            return Err(Errno::NotSupported);
-        }
         let mut page = unpack!(Answer::Survey, self.session.query(Query::Survey(step)).await)?;
         self.session.decrypt_page(&mut page).await?;
         Ok(page)

@@ -87,8 +87,8 @@ impl Audit {
             WalHandles => locks.wal.audit_hazards(self),
             LostOwners => locks.wal.audit_lost_owners(self),
             RollbackJournals => locks.wal.audit_journals(self),
-            // Only a reconnect borrows locks.
-            BorrowedLocks | ReclaimedLocks => self.allow_only(|_| false),
+            // Only a reconnect reclaims locks.
+            _BorrowedLocks | ReclaimedLocks => self.allow_only(|_| false),
             Attempts | Receipts => self.allow_only(|id| session.requests.unreturned().contains(&id)),
             // The simulator does not run the FUSE adapter.
             Terms | Inodes | CacheModes | Directories | Positions | Removals | Overlayfs

@@ -42,7 +42,6 @@ pub(crate) use self::rows::{JournaledMap, Row, RowKey, Rows};
 use crate::client::mutex::{Mutex, rank};
 use crate::env::system::shared_table::{Key, Memory, SharedTable};
 use crate::env::{is_killed, may_be_killed};
-use crate::types::level::TAKE_OVER_LEVEL;
 
 /// How often the memory of removed rows is returned to the kernel.
 const TRIM_INTERVAL: Duration = Duration::from_secs(4);
@@ -78,7 +77,8 @@ pub(crate) enum Table {
     LockHistory,
     ClosedOwners,
     LockWaits,
-    BorrowedLocks,
+    /// No longer written. It keeps the numbers of the later tables.
+    _BorrowedLocks,
     // The kernel's requests.
     Attempts,
     Receipts,
@@ -93,7 +93,7 @@ pub(crate) enum Table {
     LostRenames,
     SnapshotNumbers,
     SnapshotGeneration,
-    // Tables that were added after 0.2.0.
+    // Tables that were added later.
     LastWrites,
     WalFiles,
     WalHandles,
@@ -135,8 +135,6 @@ pub(crate) enum Duty {
 pub(crate) enum Unusable {
     #[error("it was not serving the mountpoint")]
     NotServing,
-    #[error("the cluster's compatibility level is below {TAKE_OVER_LEVEL}")]
-    LevelTooLow,
     #[error("its journal has overflowed")]
     Incomplete,
     #[error("it has died {DEATHS_MAX} times in a row")]
@@ -279,7 +277,6 @@ impl Journal {
         self.store(Word::Deaths, deaths);
         match self.duty() {
             Duty::Standby | Duty::Closing | Duty::Closed => Err(Unusable::NotServing),
-            _ if self.level() < TAKE_OVER_LEVEL => Err(Unusable::LevelTooLow),
             _ if !self.is_complete() => Err(Unusable::Incomplete),
             _ if deaths >= DEATHS_MAX => Err(Unusable::KeepsDying),
             Duty::Serving => Ok(()),

@@ -29,7 +29,6 @@ use crate::client::journal::mutations::{DelegatedLocks, LockRow};
 use crate::client::rider::Replies;
 use crate::client::session::Coupling;
 use crate::env::{knob, sometimes, task};
-use crate::types::level::LOCK_DELEGATIONS_LEVEL;
 use crate::types::limits::DELEGATED_LOCKS_MAX;
 use crate::types::{Conflict, Errno, Ino, LockMode, LockRequest, SessionId};
 use crate::wire::mutations::{Op, Reply};
@@ -40,7 +39,6 @@ impl Locks {
         steps.iter().any(|step| step.mode == Some(LockMode::Exclusive))
             && self.demand.lock().note_exclusive(steps[0].ino, self.session.monotonic())
             && steps.len() == 1
-            && self.session.has_level(LOCK_DELEGATIONS_LEVEL)
             // A return waits for mapped pages, which the kernel cannot send during a handover's pause.
             && !self.session.leases.is_leaving.load(SeqCst)
     }

@@ -47,7 +47,6 @@ impl Locks {
     pub(crate) async fn inherit(self: &Arc<Self>) {
         let journal = &self.session.journal;
         for (ino, held) in journal.all() {
-            // Version 0.3.0 records no ranges, but it has saved all changes before an upgrade.
             let locks = journal.get(ino).unwrap_or_default();
             self.history.lock().restore(ino, held, locks);
         }

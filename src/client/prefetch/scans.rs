@@ -58,7 +58,7 @@ impl Fs {
         let now = self.session.monotonic();
         // Entries that other mounts are changing would only be recalled again.
         let is_kept = !dir.is_past() && !self.session.leases.cache.lock().is_contended(dir, now);
-        if !is_kept || !self.session.lists_without_recalls() {
+        if !is_kept {
             return;
         }
         let Some(query) = self.ahead.names.lock().missed(dir, now) else { return };

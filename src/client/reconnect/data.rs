@@ -5,7 +5,7 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use super::metadata::{OVERTAKEN, Retimed};
+use super::metadata::OVERTAKEN;
 use super::{Outcome, Reconnector};
 use crate::client::core::change_error::ChangeError;
 use crate::client::core::replay_plan::Skip;
@@ -23,7 +23,6 @@ impl Reconnector {
         session: SessionId,
         ino: Ino,
         skip: Option<Skip>,
-        retimed: &Retimed,
     ) -> Outcome {
         let Some(file) = self.files.find(ino) else { return Outcome::Applied };
         // Commits that were in flight first report whether they were applied.
@@ -50,7 +49,7 @@ impl Reconnector {
         }
         match reply {
             Ok(Reply::Inode(attr)) => {
-                if let Some(outcome) = self.restore(session, &file, attr, retimed) {
+                if let Some(outcome) = self.restore(session, &file, attr) {
                     return outcome;
                 }
                 self.release(session, ino).await;
@@ -86,13 +85,7 @@ impl Reconnector {
     }
 
     /// Makes the data dirty again under the new grant. Returns `None` if the content has changed.
-    fn restore(
-        &self,
-        session: SessionId,
-        file: &Arc<File>,
-        attr: Attr,
-        retimed: &Retimed,
-    ) -> Option<Outcome> {
+    fn restore(&self, session: SessionId, file: &Arc<File>, attr: Attr) -> Option<Outcome> {
         let mut state = file.state.lock();
         if self.session.id() != session {
             return Some(Outcome::Interrupted);
@@ -107,7 +100,6 @@ impl Reconnector {
         if let Some(base) = &state.base {
             replay.yield_mtime(base, &attr);
         }
-        replay.attrs.iter_mut().for_each(|attrs| retimed.rebase(attrs, &attr));
         let overtaken = replay.attrs.as_ref().filter(|attrs| !attrs.survive_over(&attr));
         sometimes!("data is replayed");
         if replay.held_by != Some(session) {

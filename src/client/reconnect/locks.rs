@@ -7,9 +7,6 @@
 //!
 //! A mount keeps all its locks or none. Otherwise SQLite could keep the lock on its database, and
 //! write a checkpoint from a stale index.
-//!
-//! Below level 6 the monitors do not remember ended locks, so programs always lose theirs. The
-//! replay then locks whole files, and asks the leader which session had a lock there last.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,50 +17,23 @@ use super::Reconnector;
 use crate::client::core::lock_history::PlainLock;
 use crate::client::core::locks::BORROWER;
 use crate::client::core::replay_plan::Plan;
-use crate::client::core::slots::BATCH_MAX;
-use crate::client::journal::{Journal, JournaledMap, tables};
+use crate::client::journal::{JournaledMap, tables};
 use crate::client::session::unpack;
 use crate::env::sometimes;
-use crate::types::level::COURTESY_LEVEL;
-use crate::types::{Ino, LockKind, LockMode, LockRange, LockRequest, SessionId};
-use crate::wire::locks::SetLock;
+use crate::types::{Ino, LockMode, LockRequest, SessionId};
 use crate::wire::mutations::{Op, Reply};
-
-/// The two kinds do not exclude each other, so a whole file needs both.
-const KINDS: [LockKind; 2] = [LockKind::Flock, LockKind::Posix];
 
 /// This many files fit into one request, even if each has thousands of locks.
 const FILES_PER_REQUEST: usize = 16;
 
-/// A file that a replay may have locked as a whole.
-#[derive(Clone, PartialEq, Debug, Encode, Decode)]
-pub(super) struct Borrowed;
-
 /// A file on which a replay may have reclaimed locks.
 #[derive(Clone, PartialEq, Debug, Encode, Decode)]
-pub(super) struct Reclaimed;
+pub(crate) struct Reclaimed;
 
-tables! {
-    BorrowedLocks: Ino => Borrowed,
-    ReclaimedLocks: Ino => Reclaimed,
-}
+tables!(ReclaimedLocks: Ino => Reclaimed);
 
 /// The files whose locks the running reconnect must return.
-pub(crate) struct Loans {
-    whole: JournaledMap<Borrowed>,
-    reclaimed: JournaledMap<Reclaimed>,
-}
-
-impl Loans {
-    pub(crate) fn new(journal: &Journal) -> Self {
-        Self { whole: JournaledMap::new(journal), reclaimed: JournaledMap::new(journal) }
-    }
-
-    pub(super) fn inherit(&mut self) {
-        self.whole.inherit();
-        self.reclaimed.inherit();
-    }
-}
+pub(crate) type Loans = JournaledMap<Reclaimed>;
 
 /// The locks to reclaim on each file, each with the time until which this mount held it.
 type WantedLocks = BTreeMap<Ino, Vec<(LockRequest, Duration)>>;
@@ -79,14 +49,7 @@ impl Reconnector {
     ) {
         self.locks.when_answered().await;
         let since = plan.oldest().map_or(lost_at, |made| made.min(lost_at));
-        // If the level has risen during the reconnect, the locks on whole files would look intact.
-        let may_reclaim =
-            self.session.has_level(COURTESY_LEVEL) && self.loans.lock().whole.is_empty();
-        let taken = match may_reclaim {
-            true => self.borrow_ranges(session, since).await,
-            false => self.borrow_whole_files(session, since).await,
-        };
-        if let Some(held_until) = taken {
+        if let Some(held_until) = self.borrow_ranges(session, since).await {
             plan.lock_taken(held_until);
             if held_until >= lost_at {
                 self.session.losses().note_lock();
@@ -97,11 +60,6 @@ impl Reconnector {
     /// Gives the verdict on the programs' locks, and releases all other borrowed locks. Returns
     /// true if the reconnect has lost a lock or a change.
     pub(super) async fn return_locks(&self, session: SessionId) -> bool {
-        let whole = Vec::from_iter(self.loans.lock().whole.keys().copied());
-        let replies = self.session.mutate_for_replay(session, lock_ops(&whole, None)).await;
-        for errno in replies.into_iter().filter_map(Result::err) {
-            log::debug!("a borrowed lock has gone with its file or its session: {errno}");
-        }
         if !self.has_lost() && self.reclaim_held(session).await.is_some() {
             self.session.losses().note_lock();
         }
@@ -111,9 +69,7 @@ impl Reconnector {
             self.reclaim_held(session).await;
         }
         if self.session.id() == session {
-            let mut loans = self.loans.lock();
-            loans.whole.clear();
-            loans.reclaimed.clear();
+            self.loans.lock().clear();
         }
         has_lost
     }
@@ -132,7 +88,7 @@ impl Reconnector {
         for (ino, locks) in &mut wanted {
             // They have one owner, so a later shared lock would replace an exclusive one.
             locks.sort_by_key(|(lock, _)| lock.mode == Some(LockMode::Exclusive));
-            self.loans.lock().reclaimed.insert(*ino, Reclaimed);
+            self.loans.lock().insert(*ino, Reclaimed);
         }
         if !wanted.is_empty() {
             sometimes!("a mount borrows its locks");
@@ -146,11 +102,8 @@ impl Reconnector {
         if !wanted.is_empty() {
             sometimes!("a mount keeps its locks");
         }
-        // Monitors that have gone back to an older state may not know the operation.
-        if self.session.has_level(COURTESY_LEVEL) {
-            for ino in self.loans.lock().reclaimed.keys() {
-                wanted.entry(*ino).or_default();
-            }
+        for ino in self.loans.lock().keys() {
+            wanted.entry(*ino).or_default();
         }
         self.reclaim(session, &wanted).await
     }
@@ -187,39 +140,8 @@ impl Reconnector {
         });
         taken.max()
     }
-
-    /// Takes the place of [`Self::borrow_ranges`] below level 6.
-    async fn borrow_whole_files(&self, session: SessionId, since: Duration) -> Option<Duration> {
-        self.locks.lost();
-        let mut taken = None;
-        for portion in self.locks.ended_since(since).chunks(BATCH_MAX / KINDS.len()) {
-            let inos: Vec<Ino> = portion.iter().map(|(ino, ..)| *ino).collect();
-            inos.iter().for_each(|ino| self.loans.lock().whole.insert(*ino, Borrowed));
-            let ops = lock_ops(&inos, Some(LockMode::Exclusive));
-            let replies = self.session.mutate_for_replay(session, ops).await;
-            let lockers = self.session.last_lockers(session, inos).await;
-            if self.session.id() != session {
-                break;
-            }
-            let answers = replies.chunks(KINDS.len()).zip(lockers);
-            for ((ino, held, _), (replies, locker)) in portion.iter().zip(answers) {
-                if replies.iter().any(Result::is_err) || locker != Some(held.session) {
-                    log_taken(*ino);
-                    taken = taken.max(Some(held.until));
-                }
-            }
-        }
-        taken
-    }
 }
 
 fn log_taken(ino: Ino) {
     log::warn!("inode {ino}: another machine may have taken a lock that this mount held");
-}
-
-fn lock_ops(inos: &[Ino], mode: Option<LockMode>) -> Vec<Op> {
-    let (owner, pid, range) = (BORROWER, 0, LockRange::WHOLE);
-    let request = |ino: Ino, kind: LockKind| LockRequest { ino, kind, owner, pid, range, mode };
-    let requests = inos.iter().flat_map(|ino| KINDS.map(|kind| request(*ino, kind)));
-    requests.map(|request| Op::Lock(SetLock { request, ticket: None })).collect()
 }

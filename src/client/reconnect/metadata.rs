@@ -3,38 +3,17 @@
 //! Each operation keeps its inode number and its time. The monitors refuse a change of a name that
 //! would undo another machine's work, or that another machine has made already.
 
-use std::collections::HashSet;
 use std::fmt::Display;
 
 use super::{Outcome, Reconnector};
 use crate::client::core::change_error::ChangeError;
 use crate::client::core::replay_plan::Skip;
-use crate::client::mutex::Mutex;
-use crate::client::session::{unpack, wrong_reply};
+use crate::client::session::wrong_reply;
 use crate::env::sometimes;
-use crate::types::level::REDO_ATTRS_LEVEL;
-use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
+use crate::types::{Errno, FileKind, Ino, SessionId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::lost_attrs::LostAttrs;
 use crate::wire::mutations::{HeldAttrs, Op, Reply};
-use crate::wire::queries::{Answer, Query};
-
-/// The inodes that no other client had touched, and to which this replay has given a new ctime.
-/// That happens only below level 5.
-#[derive(Default)]
-pub(super) struct Retimed(Mutex<HashSet<Ino>>);
-
-impl Retimed {
-    /// Keeps the replay's own times from looking like another client's work.
-    pub(super) fn rebase(&self, lost: &mut LostAttrs, is: &Attr) {
-        if self.0.lock().contains(&is.ino) {
-            lost.base.ctime = is.ctime;
-            if is.kind == FileKind::Directory {
-                lost.base.mtime = is.mtime;
-            }
-        }
-    }
-}
 
 impl Reconnector {
     pub(super) async fn replay_name(
@@ -70,38 +49,17 @@ impl Reconnector {
         session: SessionId,
         lost: &LostAttrs,
         skip: Option<Skip>,
-        retimed: &Retimed,
     ) -> Outcome {
         if let Some(skip) = skip {
             return self.lose_attrs(lost, skip);
         }
-        let reply = match self.session.has_level(REDO_ATTRS_LEVEL) {
-            true => self.send(session, Op::RedoAttrs(Box::new(lost.clone()))).await,
-            false => self.compare_then_set(session, lost.clone(), retimed).await,
-        };
-        match reply {
+        match self.send(session, Op::RedoAttrs(Box::new(lost.clone()))).await {
             Err(ChangeError::SessionEnded) => Outcome::Interrupted,
             Ok(Reply::Inode(is)) if lost.are_in(&is) => Outcome::Applied,
             Ok(Reply::Inode(_)) => self.lose_attrs(lost, OVERTAKEN),
             Ok(_) => self.lose_attrs(lost, wrong_reply()),
             Err(error) => self.lose_attrs(lost, error.errno()),
         }
-    }
-
-    /// Takes the place of [`Op::RedoAttrs`] below level 5. It can undo a change that another client
-    /// makes while the replay runs.
-    async fn compare_then_set(
-        &self,
-        session: SessionId,
-        mut lost: LostAttrs,
-        retimed: &Retimed,
-    ) -> Result<Reply, ChangeError> {
-        let ino = lost.set.ino;
-        let answer = self.session.ask_all(vec![Query::Attr { ino }], None).await.remove(0);
-        let is = unpack!(Answer::Attr, answer).map_err(ChangeError::Refused)?;
-        retimed.rebase(&mut lost, &is);
-        retimed.0.lock().extend((is.ctime == lost.base.ctime).then_some(ino));
-        self.send(session, Op::SetAttr { ino, changes: lost.replayed_over(&is).changes }).await
     }
 
     pub(super) async fn send(&self, session: SessionId, op: Op) -> Result<Reply, ChangeError> {

@@ -24,7 +24,6 @@ use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use self::metadata::Retimed;
 use super::core::replay_plan::{Change, Item, Plan, Skip};
 use super::deferred_ops::delegations::Unsaved;
 use super::file::File;
@@ -201,7 +200,6 @@ impl Reconnector {
     /// Returns when the plan is empty or the session has ended.
     async fn work_through(&self, session: SessionId, plan: &mut Plan) {
         let mut uncommitted: Vec<(Arc<File>, Item)> = Vec::new();
-        let retimed = Retimed::default();
         loop {
             let items = plan.next();
             if items.first().is_none_or(Item::removes_content) {
@@ -211,9 +209,8 @@ impl Reconnector {
             if items.is_empty() || self.session.id() != session {
                 return;
             }
-            let replays = items
-                .iter()
-                .map(|item| self.replay_one(session, &item.change, plan.skips(item), &retimed));
+            let replays =
+                items.iter().map(|item| self.replay_one(session, &item.change, plan.skips(item)));
             let outcomes = join_all(replays).await;
             for (item, outcome) in items.iter().zip(&outcomes) {
                 match (outcome, &item.change) {
@@ -231,17 +228,11 @@ impl Reconnector {
         }
     }
 
-    async fn replay_one(
-        &self,
-        session: SessionId,
-        change: &Change,
-        skip: Option<Skip>,
-        retimed: &Retimed,
-    ) -> Outcome {
+    async fn replay_one(&self, session: SessionId, change: &Change, skip: Option<Skip>) -> Outcome {
         match change {
             Change::Name(op, made_in) => self.replay_name(session, op, *made_in, skip).await,
-            Change::Attrs(lost) => self.replay_attrs(session, lost, skip, retimed).await,
-            Change::Data(ino) => self.replay_data(session, *ino, skip, retimed).await,
+            Change::Attrs(lost) => self.replay_attrs(session, lost, skip).await,
+            Change::Data(ino) => self.replay_data(session, *ino, skip).await,
         }
     }
 

@@ -2,8 +2,8 @@
 //! `docs/internals/journal.md` lists the steps.
 //!
 //! If a daemon dies while it replays deferred operations one by one, the next daemon continues. It
-//! reports them as lost instead if the replay had lost something, if their session had not ended,
-//! or below level 5. A change that was requested before a loss and is still unanswered fails with
+//! reports them as lost instead if the replay had lost something, or if their session had not
+//! ended. A change that was requested before a loss and is still unanswered fails with
 //! EIO, even if it has a receipt.
 
 use std::sync::atomic::Ordering::SeqCst;
@@ -36,10 +36,6 @@ impl Reconnector {
             state.used = self.session.monotonic();
             if state.failures.count() > 0 {
                 self.flusher.note_lost_writes();
-            }
-            if state.failures.is_uncollected() {
-                // Version 0.3.0 has recorded this only in the file's row.
-                self.session.losses().note_failed_write(file.ino);
             }
         }
         self.is_loading.store(true, SeqCst);

@@ -13,7 +13,6 @@
 //! A reply carries the error as an [`Errno`], which [`Session::explain`] interprets.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::{Session, unexpected};
 use crate::client::core::change_error::ChangeError;
@@ -27,8 +26,6 @@ use crate::client::snapshot_dir;
 use crate::env::sometimes;
 use crate::env::task;
 use crate::env::wait;
-use crate::types::level::{CHAINS_LEVEL, FORGOTTEN_REPLIES_LEVEL};
-use crate::types::timing::OLD_REPLIES_TRUSTED;
 use crate::types::{Attr, Errno, SessionId};
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::mutations::{LastPiece, Mutation, Op, Reply};
@@ -219,7 +216,7 @@ impl Session {
         let is_commit = |op: &Op| matches!(op, Op::Commit(_));
         let last = if self.is_reconnecting() && ops.iter().any(is_commit) { 0 } else { last };
         let may_follow = last > 0 && follows_deferred_ops(&ops, coupling);
-        let pending = (may_follow && self.has_level(CHAINS_LEVEL)).then(|| {
+        let pending = may_follow.then(|| {
             let (rider, pending) = Rider::new(ops.clone(), session, losses_before);
             self.deferred.offer_rider(last, rider);
             pending
@@ -312,7 +309,6 @@ impl Session {
             }
             Coupling::After(piece) => Request::RenameAfter { session, mutations, piece },
         };
-        let sent = self.monotonic();
         sometimes!("a change is sent");
         let response = self.monitors.call(&request).await.in_full();
         let (Request::Mutate { mutations, .. }
@@ -333,7 +329,7 @@ impl Session {
                 replies
             }
             other => {
-                let replies = self.unanswered(&taken, sent, &other).await;
+                let replies = self.unanswered(&taken, &other).await;
                 // The next number of each slot is uncertain. The slots come back with the next
                 // session.
                 self.slots.lock().retire(&taken);
@@ -344,16 +340,11 @@ impl Session {
     }
 
     /// Returns the outcomes of the mutations in a request that was refused as a whole.
-    pub(super) async fn unanswered(
-        &self,
-        taken: &[Taken],
-        sent: Duration,
-        response: &Response,
-    ) -> Replies {
+    pub(super) async fn unanswered(&self, taken: &[Taken], response: &Response) -> Replies {
         let (session, count) = (taken[0].session, taken.len());
         let replies = match response {
             Response::Refused(Refusal::SessionClosed) => {
-                self.old_replies(session, taken, sent).await.unwrap_or_else(|| {
+                self.old_replies(session, taken).await.unwrap_or_else(|| {
                     log::error!(
                         "the monitors no longer know whether {count} changes of session {session} \
                          were applied; they fail with EIO, so check their files"
@@ -369,12 +360,7 @@ impl Session {
 
     /// Asks for the replies to mutations that were in flight when their session ended. Returns
     /// `None` if their outcome is unknown.
-    async fn old_replies(
-        &self,
-        evicted: SessionId,
-        taken: &[Taken],
-        sent: Duration,
-    ) -> Option<Replies> {
+    async fn old_replies(&self, evicted: SessionId, taken: &[Taken]) -> Option<Replies> {
         let operations: Vec<_> = taken.iter().map(|taken| (taken.slot, taken.seq)).collect();
         sometimes!("old replies are requested");
         let mut session = evicted;
@@ -391,10 +377,10 @@ impl Session {
                 _ => return None,
             }
         };
-        let are_complete = self.monitors.level() >= FORGOTTEN_REPLIES_LEVEL
-            || self.monotonic() < sent + OLD_REPLIES_TRUSTED;
-        let not_applied = are_complete.then_some(Err(ChangeError::SessionEnded.errno()));
-        replies.into_iter().map(|reply| reply.or_else(|| not_applied.clone())).collect()
+        let not_applied = Err(ChangeError::SessionEnded.errno());
+        Some(
+            replies.into_iter().map(|reply| reply.unwrap_or_else(|| not_applied.clone())).collect(),
+        )
     }
 
     /// Waits for free slots. Returns `None` if the session ends first.

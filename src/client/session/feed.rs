@@ -1,7 +1,6 @@
 //! Reads the [change feed](crate::wire::feed), and decrypts its paths.
 
 use super::{Session, unpack};
-use crate::types::level::ACTIVITY_LEVEL;
 use crate::types::{Errno, Ino};
 use crate::wire::feed::{Change, Cursor, Kind, Page};
 use crate::wire::path::Component;
@@ -10,9 +9,6 @@ use crate::wire::queries::{Answer, Query};
 impl Session {
     /// Returns a page with the stored names. This does not wait for deferred operations.
     pub(crate) async fn changes(&self, dir: Ino, cursor: Option<Cursor>) -> Result<Page, Errno> {
-        if !self.has_level(ACTIVITY_LEVEL) {
-            return Err(Errno::NotSupported);
-        }
         unpack!(Answer::Changes, self.ask_aside(Query::Changes { dir, cursor }).await)
     }
 

@@ -19,7 +19,6 @@ use crate::client::net::link::Monitors;
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
 use crate::env::sometimes;
-use crate::types::level::TAKE_OVER_LEVEL;
 use crate::types::timing::IDLE_RENEWAL_INTERVAL;
 use crate::types::{Ino, SessionId, Slot, SlotSeq};
 use crate::wire::claims::Hold;
@@ -66,7 +65,7 @@ impl Drop for Frozen<'_> {
 /// The locked [`LossTracker`]. Changes are recorded in the journal when this is dropped.
 pub(crate) struct LossesGuard<'a> {
     losses: mutex::MutexGuard<'a, LossTracker>,
-    before: [u64; 10],
+    before: [u64; 9],
     journal: &'a Journal,
 }
 
@@ -123,10 +122,6 @@ impl Session {
         *self.nonce.lock() = nonce;
         self.learn_settings(opened);
         self.journal.forget_slots_except(session);
-    }
-
-    pub(crate) fn can_be_taken_over(&self) -> bool {
-        self.monitors.level() >= TAKE_OVER_LEVEL && self.journal.is_complete()
     }
 
     /// Returns `None` while a change is in flight, or unless the session works and was renewed a
@@ -203,13 +198,12 @@ impl Session {
             // The latest is cancelled first, so that none is applied without the ones before it.
             let (session, mutations) =
                 (taken[0].session, all.iter().rev().map(InFlight::settlement).collect());
-            let sent = self.monotonic();
             match self.monitors.call(&Request::Mutate { session, mutations }).await.in_full() {
                 Response::CommonMutated(mut replies, ..) if replies.len() == taken.len() => {
                     replies.reverse();
                     self.journal.answered(taken, &replies, true);
                 }
-                other => drop(self.unanswered(taken, sent, &other).await),
+                other => drop(self.unanswered(taken, &other).await),
             }
         }
         self.restore_slots(inherited, self.journal.free_slots(inherited));

@@ -9,7 +9,6 @@ use std::time::Duration;
 use super::Session;
 use crate::client::session::unpack;
 use crate::crypto::volume::names::NameKey;
-use crate::types::level::ENCRYPTION_LEVEL;
 use crate::types::{Errno, KeyId, OpSeq, Sealing, Secret, VolumeId};
 use crate::wire::queries::{Answer, Query};
 
@@ -56,11 +55,6 @@ impl Session {
                 Keys { encrypted, is_current: true, .. } => return Ok(Arc::clone(encrypted)),
                 Keys { doubts, .. } => *doubts,
             };
-            // A mount that has not yet seen the higher level cannot have a file in an encrypted
-            // volume.
-            if self.monitors.level() < ENCRYPTION_LEVEL {
-                return Ok(Arc::clone(&self.keys.lock().encrypted));
-            }
             let all = unpack!(Answer::Encrypted, self.ask_aside(Query::Encrypted).await)?;
             let mut keys = self.keys.lock();
             Arc::make_mut(&mut keys.encrypted).extend(all);

@@ -45,7 +45,6 @@ use super::snapshot_dir::SnapshotDirs;
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
 use crate::env::sometimes;
-use crate::types::level::ALL_DEFER_LEVEL;
 use crate::types::timing::IDLE_RENEWAL_INTERVAL;
 use crate::types::{
     ClusterId, Errno, Incarnation, PlacementMap, RoomKind, ServerId, SessionId, Timestamp, VolumeId,
@@ -54,7 +53,6 @@ use crate::wire::claims::Hold;
 use crate::wire::metadata::{
     ClientInfo, Refusal, Renew, Renewed, Request, Response, SessionOpened,
 };
-use crate::wire::mutations::Op;
 
 pub(crate) struct Session {
     monitors: Arc<dyn Monitors>,
@@ -247,13 +245,6 @@ impl Session {
         self.contact.send_modify(|contact| contact.replayed(session));
     }
 
-    /// Returns true if changes may be deferred.
-    pub(crate) fn allows_deferring(&self) -> bool {
-        let level =
-            if self.is_unrestricted() { Op::SetHeld(Vec::new()).since() } else { ALL_DEFER_LEVEL };
-        self.has_level(level) && self.is_working()
-    }
-
     /// Returns true if this client has neither mapped IDs nor a subtree.
     pub(crate) fn is_unrestricted(&self) -> bool {
         let id_map = self.id_map.read();
@@ -263,11 +254,6 @@ impl Session {
     /// Returns true if the cluster's compatibility level is at least `level`.
     pub(crate) fn has_level(&self, level: u32) -> bool {
         self.monitors.level() >= level
-    }
-
-    /// Returns true if listing a directory does not recall the grants of its files.
-    pub(crate) fn lists_without_recalls(&self) -> bool {
-        self.monitors.level() >= Op::Steps(Vec::new()).since()
     }
 
     /// Returns the raw bytes that may be buffered and uncommitted for volumes that use this kind of

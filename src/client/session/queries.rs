@@ -10,8 +10,7 @@
 
 use super::{Session, unexpected, unpack};
 use crate::client::leases::Asking;
-use crate::types::level::{LAST_LOCKERS_LEVEL, SNAPSHOTS_LEVEL};
-use crate::types::{Attr, Errno, Ino, SessionId};
+use crate::types::{Attr, Errno, Ino};
 use crate::wire::admin;
 use crate::wire::leases::Leased;
 use crate::wire::locks::{Awaited, LockWait};
@@ -161,28 +160,8 @@ impl Session {
         }
     }
 
-    /// Returns, for each file, the last other session that took a lock on it, if the leader knows.
-    pub(crate) async fn last_lockers(
-        &self,
-        session: SessionId,
-        inos: Vec<Ino>,
-    ) -> Vec<Option<SessionId>> {
-        let count = inos.len();
-        if self.monitors.level() >= LAST_LOCKERS_LEVEL {
-            match self.monitors.call(&Request::LastLockers { session, inos }).await {
-                Response::LastLockers(lockers) if lockers.len() == count => return lockers,
-                Response::Refused(Refusal::SessionClosed) => self.reopen(session).await,
-                other => drop(unexpected(&other)),
-            }
-        }
-        vec![None; count]
-    }
-
     /// Returns the snapshots of the volume that contains an inode, oldest first.
     pub(crate) async fn snapshots(&self, ino: Ino) -> Result<Vec<SnapshotEntry>, Errno> {
-        if !self.has_level(SNAPSHOTS_LEVEL) {
-            return Ok(Vec::new());
-        }
         unpack!(Answer::Snapshots, self.query(Query::Snapshots { ino }).await)
     }
 }

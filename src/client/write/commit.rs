@@ -20,7 +20,6 @@ use crate::client::rider::{Replies, Rider};
 use crate::client::session::{Session, wrong_reply};
 use crate::env::is_small;
 use crate::env::sometimes;
-use crate::types::level::CHAINS_LEVEL;
 use crate::types::{Errno, Ino, SessionId, StripePiece, StripeRecord, Timestamp};
 use crate::wire::mutations::{Commit, CommitPiece, HeldAttrs, LastPiece, Op, PieceOutcome, Reply};
 
@@ -50,7 +49,7 @@ pub(crate) async fn send(
     if batch.is_empty() {
         return Vec::new();
     }
-    let may_chain = batch.len() == 1 && session.has_level(CHAINS_LEVEL);
+    let may_chain = batch.len() == 1;
     let mut riders: Vec<Rider> = Vec::new();
     let commits = Vec::from_iter(batch.iter().map(|ready| announce(ready, &mut riders)));
     let losses = session.losses().count();

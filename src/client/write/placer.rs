@@ -24,7 +24,6 @@ use crate::codec::buffers::Buffer;
 use crate::codec::shard::{self, ShardImage, StripeIdent};
 use crate::crypto::volume::stripe;
 use crate::env::{is_small, sometimes};
-use crate::types::level::SNAPSHOTS_LEVEL;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::timing::DOWN_TIMEOUT;
 use crate::types::{
@@ -236,8 +235,7 @@ impl Placer {
     /// leader expects more space soon.
     async fn ask_for_space(&self, volume: VolumeId) -> bool {
         let question = Query::Freeing { ino: volume.directory() };
-        self.session.has_level(SNAPSHOTS_LEVEL)
-            && matches!(self.session.query(question).await, Ok(Answer::Freeing(true)))
+        matches!(self.session.query(question).await, Ok(Answer::Freeing(true)))
     }
 
     /// Returns the codec and payload to store for this content, encrypted if the volume has a key.

@@ -36,7 +36,7 @@ pub(super) fn attach(dir: &Dir, target: &Path, access: &Access) -> io::Result<()
 /// No live mount may stay beneath another one, because `k3s-killall.sh` unmounts a pod's path once
 /// and then runs `rm -rf` on it.
 fn replace(tree: &OwnedFd, target: &Path) -> io::Result<()> {
-    // Earlier releases and interrupted replacements leave stacks.
+    // Interrupted replacements leave stacks.
     while MountEntry::is_stacked_at(target)? {
         unmount_top(target)?;
     }

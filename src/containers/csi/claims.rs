@@ -7,33 +7,26 @@ use crate::containers::options::is_name;
 use crate::containers::volumes::Volumes;
 use crate::tools::admin::{self, payload};
 use crate::types::Ino;
-use crate::types::level::{CLAIMS_LEVEL, CONTAINERS_LEVEL};
 use crate::wire::claims::{Change, Request, Response, Snapshot, Volume};
 
 #[derive(Clone)]
 pub(super) struct Claims(pub(super) Arc<Volumes>);
 
 impl Claims {
-    /// Lists all live volumes, or the one with this name. The list is empty below level 5.
+    /// Lists all live volumes, or the one with this name.
     pub(super) fn list(&self, name: Option<&str>) -> Result<Vec<Volume>, Error> {
         if name.is_some_and(|name| !is_name(name)) {
             return Ok(Vec::new());
         }
         let request = Request::List { name: name.map(str::to_owned) };
-        Ok(admin::run_at(&(self.0.cluster)()?, CONTAINERS_LEVEL, async |admin| {
-            // The level is 0 while the connection is broken, which must not hide a hold.
-            if admin.level() == CONTAINERS_LEVEL {
-                return Ok(Vec::new());
-            }
-            payload!(admin.claims(request).await?, Response::Volumes)
-        })?)
+        Ok(payload!(self.ask(request)?, Response::Volumes)?)
     }
 
     pub(super) fn get(&self, name: &str) -> Result<Option<Volume>, Error> {
         Ok(self.list(Some(name))?.pop())
     }
 
-    /// Returns a live volume. Below level 5, the error says what to upgrade.
+    /// Returns a live volume.
     pub(super) fn find(&self, name: &str) -> Result<Volume, Error> {
         let request = Request::List { name: Some(name.to_owned()) };
         let mut found = payload!(self.ask(request)?, Response::Volumes)?;
@@ -65,6 +58,6 @@ impl Claims {
     }
 
     fn ask(&self, request: Request) -> anyhow::Result<Response> {
-        admin::run_at(&(self.0.cluster)()?, CLAIMS_LEVEL, async |admin| admin.claims(request).await)
+        admin::run(&(self.0.cluster)()?, async |admin| admin.claims(request).await)
     }
 }

@@ -18,7 +18,6 @@ pub(super) fn provision(driver: &Driver, request: Provision) -> Result<Progress,
     let _operation = controller::begin(driver, &volume.name)?;
     let source = source.map(|handle| resolve(driver, &handle)).transpose()?;
     let (new, warning) = (NewVolume { settings, claim, is_single_node, source }, Cell::new(None));
-    // Below level 5, this fails before a directory is created.
     match driver.claims.find(&volume.name) {
         Err(Error::NotFound(_)) => {
             driver.volumes.create_with(&volume.name, &|directory| {

@@ -2,13 +2,11 @@
 //!
 //! A sync of a directory is not enough. With `fsync_dir=names`, it saves no data. It also fails
 //! only once after a loss, and a program that ignores the result may get that failure. So our
-//! commands also send an ioctl that no other program sends. A daemon of version 0.3.0 or older has
-//! no ioctls, but its sync of a directory always saves everything.
+//! commands also send an ioctl that no other program sends.
 
 use std::fs::File;
 use std::io;
 
-use rustix::io::Errno;
 use rustix::ioctl::{NoArg, Opcode, ioctl, opcode};
 
 /// The ioctls' types and numbers must not change. They have no argument.
@@ -46,16 +44,10 @@ pub(crate) fn sync_mount(dir: &File) -> io::Result<()> {
 /// Saves all changes on the mount of `dir`. Fails if any were lost without a program being told.
 /// The mount then forgets those losses, so the caller must show the error.
 pub(crate) fn sync_and_report(dir: &File) -> io::Result<()> {
-    // An older daemon reports its losses only to the fdatasync.
-    let synced = dir.sync_data();
-    synced.and(send::<SYNC_AND_REPORT>(dir))
+    send::<SYNC_AND_REPORT>(dir)
 }
 
-/// Sends one of the ioctls. Succeeds if the daemon is too old to know it.
 fn send<const OPCODE: Opcode>(dir: &File) -> io::Result<()> {
     // SAFETY: the request has no argument, so the kernel touches no memory of ours.
-    match unsafe { ioctl(dir, NoArg::<OPCODE>::new()) } {
-        Ok(()) | Err(Errno::NOTTY) => Ok(()),
-        Err(errno) => Err(errno.into()),
-    }
+    Ok(unsafe { ioctl(dir, NoArg::<OPCODE>::new()) }?)
 }

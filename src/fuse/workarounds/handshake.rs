@@ -23,7 +23,7 @@ use crate::types::{LockKind, LockMode};
 const BUFFER_BYTES: usize = 16 << 10;
 const HEADER_BYTES: usize = 40;
 /// The minor protocol version that we report to the kernel, although fuser supports a newer one.
-/// Release 0.3.0 reports 44, and a handover requires identical replies to FUSE_INIT.
+/// Release 0.4.0 reports 44, and a handover requires identical replies to FUSE_INIT.
 const MINOR_VERSION: u32 = 44;
 /// The position of the minor version in the answer to FUSE_INIT.
 const MINOR_VERSION_AT: usize = 20;

@@ -2,7 +2,7 @@
 //!
 //! Every few seconds the agent reports that its node is up, whether the node is willing to run a
 //! monitor, and which of its servers are not running and why. Only the agent can know that a
-//! server's directory is gone for good. From level 5 on, it also reports the members that run, and
+//! server's directory is gone for good. It also reports the members that run, and
 //! invalid settings.
 //!
 //! The reply lists all monitors, and the agent updates the node's files with that list. A server
@@ -23,7 +23,6 @@ use crate::crypto::{AuthorityError, Issued, NewKey};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::node;
 use crate::types::MonitorId;
-use crate::types::level::{MACHINES_LEVEL, NODE_LEVEL};
 use crate::wire::agent::{UnitState, UnitStatus};
 use crate::wire::metadata::{
     Absence, AgentHeartbeat, AgentHeartbeatReply, AgentReport, NodeHeartbeat, Refusal, Request,
@@ -106,8 +105,7 @@ impl Heartbeats {
 
     /// Sends one heartbeat. Returns the monitor that this node should replace, if any.
     async fn send(&self, links: &MonitorLinks) -> Result<Option<MonitorId>, MakeError> {
-        let level = links.target().borrow().as_ref().map_or(0, |target| target.connection.level());
-        let request = self.request(level).await;
+        let request = self.request().await;
         let AgentHeartbeatReply { monitors, replace } =
             match links.ask(&request, ANSWER_TIMEOUT, LEADER_TIMEOUT).await? {
                 Response::AgentHeartbeatReply(reply) => reply,
@@ -120,17 +118,14 @@ impl Heartbeats {
         Ok(replace)
     }
 
-    async fn request(&self, level: u32) -> Request {
+    async fn request(&self) -> Request {
         let is_standby = self.site.is_standby();
-        let Some(node) = node().ok().filter(|_| level >= NODE_LEVEL) else {
+        let Ok(node) = node() else {
             return Request::AgentHeartbeat(AgentHeartbeat { is_standby });
         };
         let mut units = self.handle.status().await.unwrap_or_default();
         let absent = [failing(&units), self.site.absent_members(&units)].concat();
         let heartbeat = NodeHeartbeat { is_standby, node: node.id, absent };
-        if level < MACHINES_LEVEL {
-            return Request::NodeHeartbeat(heartbeat);
-        }
         let is_member = |name: &str| name.starts_with("server-") || name.starts_with("monitor-");
         units.retain(|unit| unit.state == UnitState::Up && is_member(&unit.name));
         Request::AgentReport(AgentReport {

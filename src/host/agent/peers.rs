@@ -10,7 +10,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::env::system::monitors::MonitorLinks;
-use crate::types::level::SHUTDOWN_LEVEL;
 use crate::wire::metadata::{Request, Response};
 
 /// The time limit for a refresh. Without a leader, this delays the machine's shutdown.
@@ -36,8 +35,8 @@ impl Peers {
 
     /// Adds the addresses that the leader knows.
     pub(super) async fn refresh(&self) {
-        let level = self.links.target().borrow().as_ref().map_or(0, |it| it.connection.level());
-        if level < SHUTDOWN_LEVEL {
+        // Waiting for a connection would delay the machine's shutdown.
+        if self.links.target().borrow().is_none() {
             return;
         }
         let request = Request::Agents;

@@ -255,14 +255,10 @@ impl Launch {
         find(&self.run_dir, &self.name)
     }
 
-    /// Returns true if the last process with this name has exited on request. `ready` is the PID of
-    /// a process that was seen to be ready.
-    pub(super) fn has_ended_cleanly(&self, ready: Option<u32>) -> bool {
+    /// Returns true if the last process with this name has exited on request.
+    pub(super) fn has_ended_cleanly(&self) -> bool {
         let birth = fs::read_to_string(birth_file(&self.run_dir, &self.name)).unwrap_or_default();
-        // Release 0.2.0 only removes its run file. That file is also missing during an upgrade, but
-        // the birth file then names the successor.
-        let is_named = ready.is_some_and(|pid| birth.trim().parse() == Ok(pid));
-        birth.trim_end().ends_with(ENDED) || is_named && !self.run_file().exists()
+        birth.trim_end().ends_with(ENDED)
     }
 
     /// Starts the process with this start number. It is not ready yet: see [`ready`].

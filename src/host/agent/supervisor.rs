@@ -382,8 +382,7 @@ impl Supervisor {
         let Some(mut process) = self.processes.remove(unit) else { return };
         let status = process.child.as_mut().and_then(|child| child.wait().ok());
         run_socket::forget(&process.launch.run_dir, process.running.pid);
-        let orderly =
-            process.launch.has_ended_cleanly(process.is_ready.then_some(process.running.pid));
+        let orderly = process.launch.has_ended_cleanly();
         self.event(unit, Event::Died { orderly });
         if self.retire(unit) {
             return;

@@ -294,8 +294,7 @@ pub(crate) struct AgentFile {
     pub(crate) metrics: Option<PathBuf>,
     /// The program to run when a problem appears or ends, if any.
     pub(crate) notify: Option<PathBuf>,
-    /// Whether the agent runs the web UI. Written only if false, because older releases reject
-    /// unknown keys.
+    /// Whether the agent runs the web UI. Written only if false.
     #[serde(skip_serializing_if = "Clone::clone", default = "yes")]
     pub(crate) gui: bool,
 }
@@ -381,7 +380,7 @@ mod tests {
         let file = MonitorFile {
             id: Some(1),
             replace_after_s: Some(60),
-            hold_level: Some(1),
+            hold_level: Some(6),
             new_cluster: Some(cluster.clone()),
             ..MonitorFile::new("127.0.0.1:7001".into(), vec!["127.0.0.1:7002".into()])
         };

@@ -107,7 +107,7 @@ impl MirrorEntry {
     }
 }
 
-/// Version 0.2.0 accepted the number 0, so that still runs. `"off"` must not mean the same.
+/// Stored schedules may have the number 0, so that still runs. `"off"` must not mean the same.
 fn period<'de, D: Deserializer<'de>>(file: D) -> Result<u64, D::Error> {
     let value = Value::deserialize(file)?;
     let is_number = value.is_integer();

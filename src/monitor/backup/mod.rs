@@ -14,14 +14,13 @@
 //! restart. A server reports its backup's progress with each request. A backup starts over if it
 //! lags behind the oldest change that is kept. So does a backup from an earlier
 //! [incarnation](crate::types::Incarnation), because it may belong to a diverged history, and one
-//! from a level that backs up fewer records.
+//! from before a [migration](super::migrations), because it may lack records.
 
 mod ring;
 mod saved;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -30,7 +29,7 @@ use self::ring::Ring;
 use crate::env::clock::Clock;
 use crate::monitor::namespace::{backup, query};
 use crate::monitor::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError};
-use crate::types::{ClusterId, OpSeq};
+use crate::types::{ClusterId, Levels, OpSeq};
 use crate::wire::backup::{Change, Mark, Part, Progress, Turn};
 
 /// Changes are batched for at most this long before they are sent.
@@ -45,8 +44,6 @@ pub(crate) struct Recorder {
     store: Arc<dyn Store>,
     clock: Arc<dyn Clock>,
     ring: Mutex<Ring>,
-    /// The cluster's level, which determines the records that are backed up.
-    level: AtomicU32,
     /// The state when this process started. Earlier changes have waited long enough.
     started: OpSeq,
     /// The stripes that have changed since the janitor's search last took them.
@@ -57,9 +54,8 @@ impl Recorder {
     /// Starts recording the changes to `store`.
     pub(super) fn new(store: Arc<dyn Store>, clock: Arc<dyn Clock>) -> Result<Self, StoreError> {
         let started = query::op_seq(&*store)?;
-        let level = AtomicU32::new(query::level(&*store)?);
         let ring = Mutex::new(Ring::new(started));
-        Ok(Self { store, clock, ring, level, started, changed_stripes: Mutex::default() })
+        Ok(Self { store, clock, ring, started, changed_stripes: Mutex::default() })
     }
 
     /// Takes over the changes that the previous process saved in `dir`, if they lead to the store's
@@ -166,7 +162,7 @@ fn copy(
     into: &mut Vec<Change>,
 ) -> Result<Option<Vec<u8>>, StoreError> {
     let mut bytes = 0;
-    for pair in backup::pairs_from(read, from, query::level(read)?) {
+    for pair in backup::pairs_from(read, from) {
         let (key, value) = pair?;
         if bytes >= PART_BYTES {
             return Ok(Some(key.to_vec()));
@@ -192,15 +188,12 @@ impl Store for Recorder {
         self.changed_stripes.lock().note(batch)?;
         // Record the changes before writing them, so that readers are never ahead of the ring.
         if let Some(state) = backup::state_after(batch)? {
-            let level = self.level.load(Ordering::Relaxed);
-            let raised = backup::level_after(batch)?.unwrap_or(level);
-            self.level.store(raised, Ordering::Relaxed);
-            if !backup::is_same_at(level, raised) {
+            if backup::sets_level(batch) && query::level(&*self.store)? < Levels::OURS.oldest {
                 *self.ring.lock() = Ring::new(state);
                 return self.store.write(batch);
             }
             let mut kept = Vec::with_capacity(batch.len());
-            for (key, value) in batch.iter().filter(|(key, _)| backup::is_backed_up(key, level)) {
+            for (key, value) in batch.iter().filter(|(key, _)| backup::is_backed_up(key)) {
                 let value = value.as_ref().map(|value| backup::without_secrets(key, value));
                 kept.push((key, value.transpose()?));
             }
@@ -220,7 +213,6 @@ impl Store for Recorder {
 
     fn replace(&self, pairs: Incoming<'_>) -> Result<(), StoreError> {
         self.store.replace(pairs)?;
-        self.level.store(query::level(&*self.store)?, Ordering::Relaxed);
         *self.ring.lock() = Ring::new(query::op_seq(&*self.store)?);
         Ok(())
     }

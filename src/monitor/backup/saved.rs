@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The CRC covers all bytes before it. The file is not synced, because losing it costs only a new
-//! copy. The next start removes it, and older releases ignore it.
+//! copy. The next start removes it.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -7,8 +7,7 @@ use crate::env::random::Random;
 use crate::env::sim::{ManualClock, SeededRandom};
 use crate::monitor::store::memory::MemoryStore;
 use crate::monitor::store::prefix_end;
-use crate::types::level::RECOVERY_LEVEL;
-use crate::types::{Incarnation, OpSeq, Timestamp};
+use crate::types::{Incarnation, Levels, OpSeq, Timestamp};
 
 const CLUSTER: ClusterId = ClusterId(7);
 
@@ -40,7 +39,7 @@ impl World {
         self.state += 1 + self.below(3);
         let mut batch = backup::batch_of(OpSeq(self.state));
         for _ in 0..pairs {
-            let family = ["D/", "I/", "P/", "X/", "R/"][self.below(5) as usize];
+            let family = ["D/", "I/", "P/", "X/", "Q/"][self.below(5) as usize];
             let key = [family.as_bytes(), &self.below(300).to_be_bytes()].concat();
             let value = (self.below(3) > 0).then(|| vec![self.below(256) as u8; bytes]);
             batch.insert(key.into(), value.map(Into::into));
@@ -95,7 +94,7 @@ impl World {
         assert!(progress.is_whole());
         assert_eq!(self.recorder.up_to_date_until(progress), Some(self.clock.monotonic()));
         let mut expected = BTreeMap::new();
-        for family in ["D/", "I/", "P/", "X/"] {
+        for family in ["D/", "I/", "P/", "X/", "meta/"] {
             let to = prefix_end(family.as_bytes());
             let pairs = self.recorder.scan(family.as_bytes(), &to).map(Result::unwrap);
             expected.extend(pairs.map(|(key, value)| (key.to_vec(), value.to_vec())));
@@ -143,9 +142,6 @@ fn a_current_backup_continues_after_the_monitor_restarts() {
     let mut world = World::new(8);
     world.change(300, 100);
     world.finish();
-    // The state advances without changing any backed-up record, as when a session opens.
-    world.change(0, 0);
-    assert!(!world.step());
     let (store, clock) = (Arc::clone(&world.recorder.store), Arc::new(world.clock.clone()));
     world.recorder = Recorder::new(store, clock).unwrap();
     assert!(!world.step());
@@ -231,9 +227,9 @@ fn saved_changes_that_lead_to_another_state_are_ignored() {
 }
 
 #[test]
-fn raising_the_level_restarts_a_backup_only_if_it_lacks_records() {
+fn a_migration_restarts_a_backup_and_an_ordinary_rise_does_not() {
     let mut world = World::new(15);
-    for (level, restarts) in [(3, true), (RECOVERY_LEVEL, true), (RECOVERY_LEVEL + 1, false)] {
+    for (level, restarts) in [(Levels::OURS.oldest, true), (Levels::OURS.newest, false)] {
         world.state += 1;
         world.recorder.write(&backup::batch_of_level(OpSeq(world.state), level)).unwrap();
         assert_eq!(matches!(world.turn(), Turn::First(_)), restarts, "level {level}");

@@ -10,11 +10,11 @@ use super::txn::{Described, Remembered, Txn, exists, get};
 use super::{
     attrs, claims, commit, courtesy, deferred_ops, early_drops, encryption, events, feed,
     file_quota, grants, history, holdings, holds, incarnations, level, locks, mirrors, monitors,
-    moves, orphans, protection, quota, receipts, relocate, rename, retention, servers, sessions,
-    stripes, sweep, tree, trust, usage, volumes,
+    moves, orphans, protection, quota, receipts, relocate, rename, retention, rise, servers,
+    sessions, stripes, sweep, tree, trust, usage, volumes,
 };
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::PARTIAL_CUT_LEVEL;
 use crate::types::{
     DataVersion, Errno, FileKind, Ino, OpSeq, SessionId, Slot, SlotSeq, VolumeId, VolumePolicy,
     limits,
@@ -88,12 +88,8 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
             return monitors::remove(txn, at, name, *once_replaced);
         }
         Action::MonitorLeft { id } => return monitors::left(txn, at, *id),
-        Action::RaiseFeatureLevel(to) => {
-            let before = level::level(txn)?;
-            let outcome = level::raise(txn, at.op, *to)?;
-            super::subtrees::after_level_rise(txn, before)?;
-            return Ok(outcome);
-        }
+        Action::RaiseFeatureLevel(to) => return rise::raise(txn, at.op, *to),
+        Action::Migrate(to) => rise::set(txn, at.op, *to)?,
         Action::Mutate { session, mutation, removes, moves } => {
             return mutate(txn, at, *session, mutation, (removes.as_slice(), moves));
         }
@@ -286,7 +282,7 @@ fn mutate(
             match step {
                 Step::Done(reply) => Ok(reply),
                 Step::Partly => {
-                    if level::level(batch)? >= PARTIAL_CUT_LEVEL {
+                    if level::follows(batch, Rule::PartialCuts)? {
                         let record =
                             SlotReply { seq: mutation.seq, reply: UNFINISHED, birth: at.op };
                         batch.put(&keys::slot(session, mutation.slot), &record);
@@ -386,7 +382,7 @@ fn turn(
     let done = last.as_ref().map_or(SlotSeq(0), |last| last.seq);
     Ok(match last {
         Some(last) if seq == done => match last.reply {
-            UNFINISHED if level::level(read)? >= PARTIAL_CUT_LEVEL => Turn::Next,
+            UNFINISHED if level::follows(read, Rule::PartialCuts)? => Turn::Next,
             reply => Turn::Not(reply),
         },
         _ if seq.0.checked_sub(1) == Some(done.0) => Turn::Next,

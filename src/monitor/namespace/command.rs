@@ -7,11 +7,6 @@ use bincode::{Decode, Encode};
 
 use super::trust::action::{TrustAction, TrustOutcome};
 use crate::monitor::store::Batch;
-use crate::types::level::{
-    CHAINS_LEVEL, CLAIMS_LEVEL, CONTAINERS_LEVEL, COURTESY_LEVEL, DESCRIPTION_LEVEL, DRIVE_LEVEL,
-    FAST_LEVEL, MACHINES_LEVEL, ONCE_LEVEL, RETENTION_LEVEL, SUBTREE_LEVEL, SURVEY_LEVEL,
-    TAKE_OVER_LEVEL,
-};
 use crate::types::{
     ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, OpSeq, Sealing, ServerChanges, ServerId,
     SessionId, Slot, SlotSeq, TicketKey, Timestamp, VolumeChanges, VolumeId, Width,
@@ -428,6 +423,9 @@ pub enum Action {
         /// An entry that has changed after this state is kept.
         as_of: OpSeq,
     },
+    /// Raises the level of a cluster that was stopped at a level which no monitor runs at any more.
+    /// The records of its members still name their old programs, so they are not checked.
+    Migrate(u32),
 }
 
 /// A client's mutation, as the leader has decided to log it.
@@ -475,81 +473,6 @@ impl Action {
         match removes.len() {
             0 | 1 => Self::Mutate { session, mutation, removes: removes.pop(), moves },
             _ => Self::MutateMany { session, mutation, removes },
-        }
-    }
-
-    /// Returns the level that the cluster must have before this action may be logged, because a
-    /// monitor of a lower level could not decode it. A client's [`Mutation`] never exceeds the
-    /// cluster's level, because clients do not use a newer protocol.
-    pub fn since(&self) -> u32 {
-        // This must not be recursive. In some optimized builds, rustc 1.95 then applies the `max`
-        // to every action, and no cluster can be founded.
-        match self {
-            Self::Once { action, .. } => action.own_level().max(self.own_level()),
-            _ => self.own_level(),
-        }
-    }
-
-    /// Like [`Self::since`], but ignores an action that is nested in this one.
-    fn own_level(&self) -> u32 {
-        match self {
-            Self::Mutate { mutation, .. } => mutation.op.since(),
-            Self::Trust(TrustAction::ResolveSubtree { .. }) => SUBTREE_LEVEL,
-            Self::Trust(TrustAction::By { .. } | TrustAction::Note { .. }) => MACHINES_LEVEL,
-            Self::Container { .. }
-            | Self::Trust(TrustAction::AddTokenWith { .. } | TrustAction::SetVolumes { .. }) => {
-                CONTAINERS_LEVEL
-            }
-            Self::Bootstrap { .. }
-            | Self::AddMonitor { .. }
-            | Self::IntroduceMonitor { .. }
-            | Self::RemoveMonitor { .. }
-            | Self::MonitorLeft { .. }
-            | Self::RaiseFeatureLevel(_)
-            | Self::OpenSession { .. }
-            | Self::CloseSession { .. }
-            | Self::ForgetSession { .. }
-            | Self::Unpin { .. }
-            | Self::Free { .. }
-            | Self::RegisterServer { .. }
-            | Self::CreateVolume { .. }
-            | Self::SetVolume { .. }
-            | Self::SetServer { .. }
-            | Self::GiveUpServer { .. }
-            | Self::RemoveServer { .. }
-            | Self::BeginMoves(_)
-            | Self::FinishMoves { .. }
-            | Self::CancelMoves(_)
-            | Self::Surplus { .. }
-            | Self::Reaped { .. }
-            | Self::Refuse { .. }
-            | Self::Trust(_) => 1,
-            Self::AddEvent { kind, .. } => kind.since(),
-            Self::CreateSnapshot { .. }
-            | Self::DeleteSnapshot { .. }
-            | Self::SetHistory { .. }
-            | Self::Sweep { .. }
-            | Self::SetMasterKey { .. }
-            | Self::CreateEncrypted { .. }
-            | Self::Encrypt(_)
-            | Self::NewKey(_)
-            | Self::ServerAway { .. }
-            | Self::MutateMany { .. } => 3,
-            Self::Protect { .. }
-            | Self::AgeProtection { .. }
-            | Self::LiftProtection { .. }
-            | Self::DropHistory { .. } => RETENTION_LEVEL,
-            Self::Once { .. } => ONCE_LEVEL,
-            Self::Chain { .. } => CHAINS_LEVEL,
-            Self::Claim { .. } | Self::OpenHolding { .. } => CLAIMS_LEVEL,
-            Self::RegisterFastServer { .. } => FAST_LEVEL,
-            Self::DescribeServer { .. } => DESCRIPTION_LEVEL,
-            Self::DescribeDrive { .. } => DRIVE_LEVEL,
-            Self::ForgetCourtesy { .. } => COURTESY_LEVEL,
-            Self::TakeOver(_) => TAKE_OVER_LEVEL,
-            Self::CreateTemporary { .. }
-            | Self::RecordMirror { .. }
-            | Self::ForgetMirror { .. } => SURVEY_LEVEL,
         }
     }
 }

@@ -9,14 +9,15 @@ use super::extents::{RECORDS_PER_STEP, Surgery, clip, overlapping};
 use super::fail::Fail;
 use super::inodes::{At, live, regular};
 use super::keys;
-use super::level::level;
+use super::level::{follows, level};
 use super::quota;
 use super::records::{Grant, Inode};
 use super::snapshot_view::Past;
 use super::snapshots;
 use super::txn::{Txn, get};
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::{CTIME_LEVEL, TAKE_OVER_LEVEL};
+use crate::types::level::CTIME_LEVEL;
 use crate::types::{DataVersion, Errno, Extent, Ino, SessionId, Timestamp, limits};
 use crate::wire::mutations::{CloneRange, Op, Reply};
 use crate::wire::queries::SnapshotId;
@@ -251,7 +252,7 @@ pub(super) fn acquire(
     // A restarted mount asks again for the grants that cover its unsaved data. A new `birth` would
     // tell waiting snapshots and readers that the data has been committed.
     let is_held = get(txn, &keys::grant(ino))?.is_some_and(|grant| grant.session == session);
-    if !is_held || level(txn)? < TAKE_OVER_LEVEL {
+    if !is_held || !follows(txn, Rule::LastingGrants)? {
         txn.put(&keys::grant(ino), &Grant { session, birth: at.op });
     }
     Ok(Reply::Inode(inode.attr(ino)))

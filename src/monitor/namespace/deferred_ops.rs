@@ -17,7 +17,7 @@ use super::records::{Entry, Grant, Inode};
 use super::tree::Pinners;
 use super::txn::{Txn, get};
 use super::{attrs, feed, file_quota, grants, history, level, rename, sessions, tree};
-use crate::types::level::STRICT_REDO_LEVEL;
+use crate::monitor::migrations::Rule;
 use crate::types::{Errno, FileKind, Ino, SessionId, Timestamp, limits};
 use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp, Named};
 use crate::wire::mutations::{Create, Rename, RenameMode, Reply};
@@ -158,7 +158,7 @@ pub(super) fn redo(
     };
     let parent = op.parent().ok_or(Errno::Invalid)?;
     let (ctime, at) = (time_of(txn, op.ino())?, At { time: time_of(txn, parent)?, ..at });
-    let is_strict = level::level(txn)? >= STRICT_REDO_LEVEL;
+    let is_strict = level::follows(txn, Rule::StrictRedo)?;
     match op {
         DeferredOp::Make { create, time } => remake(txn, at, pinners.author, (create, *time))?,
         DeferredOp::Set(_) => unreachable!("it has no parent"),

@@ -9,12 +9,12 @@
 use super::command::Outcome;
 use super::fail::Fail;
 use super::inodes::{At, path};
-use super::level::level;
+use super::level::follows;
 use super::records::{Encryption, Master};
 use super::txn::{Txn, exists, get, scan};
 use super::{keys, usage};
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::NEW_MASTER_KEY_LEVEL;
 use crate::types::{Codec, Errno, Ino, Sealing, VolumeId, limits, sealed};
 use crate::wire::mutations::Op;
 
@@ -56,7 +56,7 @@ pub(crate) fn may_replace_master(read: &dyn Read) -> Result<bool, StoreError> {
         [VolumeId::ROOT] => is_empty(read, VolumeId::ROOT)?,
         _ => false,
     };
-    Ok(is_unused && level(read)? >= NEW_MASTER_KEY_LEVEL)
+    Ok(is_unused && follows(read, Rule::NewMasterKey)?)
 }
 
 /// Returns true if a volume has no files, and its history has no data.

@@ -18,14 +18,14 @@ use std::collections::HashSet;
 use super::fail::Fail;
 use super::inodes::{At, live};
 use super::keys;
-use super::level::level;
+use super::level::follows;
 use super::records::{Entry, Guard, Inode, Record};
 use super::snapshot_view::Past;
 use super::txn::{Txn, exists, get, scan};
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Read, StoreError, prefix_end};
 use crate::types::acl::ACCESS_ACL;
 use crate::types::gates::{EXECUTE, READ};
-use crate::types::level::GATES_LEVEL;
 use crate::types::{FileKind, Gate, Gates, Ino, OpSeq, VolumeId, limits};
 use crate::wire::queries::SnapshotId;
 
@@ -40,7 +40,7 @@ pub(super) fn guard_snapshot(
     volume: VolumeId,
     op: OpSeq,
 ) -> Result<(), StoreError> {
-    if volume == VolumeId::ROOT || level(txn)? < GATES_LEVEL {
+    if volume == VolumeId::ROOT || !follows(txn, Rule::Gates)? {
         return Ok(());
     }
     let Some(inode) = get(txn, &keys::inode(volume.directory()))? else { return Ok(()) };
@@ -59,7 +59,7 @@ pub(super) fn guard_removal(
     ino: Ino,
     is_last: bool,
 ) -> Result<(), StoreError> {
-    if !super::history::is_any(txn)? || level(txn)? < GATES_LEVEL {
+    if !super::history::is_any(txn)? || !follows(txn, Rule::Gates)? {
         return Ok(());
     }
     let Some(inode) = get(txn, &keys::inode(ino))? else { return Ok(()) };

@@ -20,12 +20,12 @@
 
 use super::inodes;
 use super::keys;
-use super::level::level;
+use super::level::follows;
 use super::records::Grant;
 use super::txn::{get, scan, take};
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Read, StoreError};
 use crate::types::acl::ACCESS_ACL;
-use crate::types::level::ALL_DEFER_LEVEL;
 use crate::types::{FileKind, Ino, OpSeq, SessionId, VolumeId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::{Op, RenameMode};
@@ -211,7 +211,7 @@ pub fn touched_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         if let Some(inode) = get(read, &keys::inode(ino))?
             && !inode.is_directory()
             && inode.nlink == 2
-            && level(read)? >= ALL_DEFER_LEVEL
+            && follows(read, Rule::WideDelegations)?
         {
             let further = take(read, &keys::link_names(ino), 1)?;
             touched.extend(further.into_iter().map(|((_, parent, _), _)| parent));
@@ -466,9 +466,9 @@ pub(super) fn held_from(
 ) -> Result<Vec<Ino>, StoreError> {
     let touched = touched_by_op(read, op)?;
     let mut held = held_by_others(read, session, &touched)?;
-    if !held.is_empty() && level(read)? < Op::Steps(Vec::new()).since() {
-        // The held inode is a file where a directory was expected. Older monitors refuse that
-        // without checking its grant, and all monitors must behave the same.
+    if !held.is_empty() && !follows(read, Rule::HeldNonDirectories)? {
+        // The held inode is a file where a directory was expected. That used to be refused
+        // without a look at its grant.
         held.retain(|(ino, _)| !matches!(op, Op::Rmdir { .. }) && !directories(op).contains(ino));
     }
     Ok(held.into_iter().map(|(ino, _)| ino).collect())

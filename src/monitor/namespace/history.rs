@@ -26,13 +26,13 @@ use std::collections::{BTreeMap, btree_map};
 
 use super::inodes::At;
 use super::keys::{self, Keyed};
-use super::level::level;
+use super::level::follows;
 use super::records::{Dead, Entry, Inode, Old, Piece, Record, Snapshot, Xattr};
 use super::snapshots::{latest, standing};
 use super::txn::{Txn, exists, get, last, parse, scan};
 use super::usage;
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Batch, Read, Slice, StoreError, prefix_end};
-use crate::types::level::RETENTION_LEVEL;
 use crate::types::{Extent, Ino, OpSeq, VolumeId};
 
 /// Maximum number of kept records that the removal of a volume examines.
@@ -84,7 +84,7 @@ pub(super) fn end(txn: &mut Txn<'_>, volume: VolumeId) -> Result<bool, StoreErro
 /// kept records to examine.
 fn keeps_files(read: &dyn Read, volume: VolumeId) -> Result<bool, StoreError> {
     let mut oldest = OpSeq(0);
-    if level(read)? >= RETENTION_LEVEL {
+    if follows(read, Rule::SeparateSnapshots)? {
         // Records that only deleted or temporary snapshots show cannot be restored.
         let is_temporary = |(_, snapshot): &(OpSeq, Snapshot)| snapshot.is_temporary();
         let first = standing(read, volume).find(|found| !found.as_ref().is_ok_and(is_temporary));

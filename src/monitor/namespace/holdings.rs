@@ -14,23 +14,23 @@
 //! Nothing is subtracted when records are freed. When a snapshot has been swept, the sums that the
 //! snapshot before it still shows move there, and the others disappear.
 //!
-//! Counting begins at level 4. What was kept earlier is spread evenly over the snapshots of that
+//! Counting begins with [`Rule::Holdings`]. What was kept earlier is spread evenly over the snapshots of that
 //! time, as an estimate.
 
 use std::collections::BTreeMap;
 
 use super::keys::{self, Keyed};
-use super::level::level;
+use super::level::follows;
 use super::records::{Dead, Holding, Protection, Size, Snapshot, Volume};
 use super::txn::{Txn, exists, get, parse, scan};
 use super::{mirrors, usage};
 use crate::env::steady::Aging;
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Batch, Read, StoreError};
-use crate::types::level::RETENTION_LEVEL;
 use crate::types::{OpSeq, VolumeId};
 use crate::wire::queries::SnapshotId;
 
-/// The metadata that a snapshot from below level 4 is assumed to hold, in bytes.
+/// The metadata that a snapshot from before the counting is assumed to hold, in bytes.
 const UNCOUNTED_METADATA: u64 = 1 << 20;
 /// The typical size of the two records that keep one old record, in bytes.
 pub(super) const KEPT_RECORD_BYTES: u64 = 200;
@@ -63,7 +63,7 @@ pub(super) fn kept_by(changes: [&Batch; 2]) -> Result<Vec<Kept>, StoreError> {
 
 /// Counts data that has just been kept.
 pub(super) fn add(txn: &mut Txn<'_>, kept: &[Kept]) -> Result<(), StoreError> {
-    if kept.is_empty() || level(txn)? < RETENTION_LEVEL {
+    if kept.is_empty() || !follows(txn, Rule::Holdings)? {
         return Ok(());
     }
     for run in kept.chunk_by(|one, next| (one.volume, one.died) == (next.volume, next.died)) {

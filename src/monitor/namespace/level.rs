@@ -10,25 +10,29 @@
 //! The **members** are all processes with a record in the state: monitors (including absent ones),
 //! servers, sessions, and evicted sessions, which may return. Evicted sessions of an older release
 //! are kept for ten minutes. Each record names the release that its owner runs. A process that
-//! joins later with a lower level is refused with an explanation. So a state at level n has no
-//! member that does not support n. `apply` enforces this itself, whatever the leader assumed when
-//! it proposed the raise.
+//! joins later with a lower level is refused with an explanation. So no member that runs lacks
+//! support for the level. `apply` enforces this itself, whatever the leader assumed when it
+//! proposed the raise. Only a [migration](crate::monitor::migrations) ignores the records, because
+//! their owners have stopped.
 
 use super::command::Outcome;
 use super::keys;
-use super::records::{Counter, Evicted, Monitor, MonitorState, Server, Session};
-use super::txn::{Txn, get, scan};
+use super::records::{Evicted, Monitor, MonitorState, Server, Session};
+use super::txn::{get, scan};
+use crate::monitor::migrations::{FIRST_LEVEL, Rule};
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::RETENTION_LEVEL;
-use crate::types::{Levels, OpSeq, Program};
-
-/// The level of a cluster whose state does not name one.
-const FIRST: u32 = 1;
+use crate::types::{Levels, Program};
 
 /// Returns the cluster's level.
 pub fn level(read: &dyn Read) -> Result<u32, StoreError> {
-    let level = get(read, &keys::feature_level())?.map_or(FIRST.into(), |counter| counter.value);
+    let level =
+        get(read, &keys::feature_level())?.map_or(FIRST_LEVEL.into(), |counter| counter.value);
     Ok(u32::try_from(level).unwrap_or(u32::MAX))
+}
+
+/// Returns true if a rule holds in this state. It does, unless the state awaits its migration.
+pub(crate) fn follows(read: &dyn Read, rule: Rule) -> Result<bool, StoreError> {
+    Ok(level(read)? >= rule.since())
 }
 
 /// Returns the name and program of every member. Monitors that have not started yet are omitted,
@@ -77,20 +81,4 @@ pub(super) fn too_old(read: &dyn Read, program: &Program) -> Result<Option<Outco
             program.release, program.level
         ))
     }))
-}
-
-/// Raises the level, if all members support it. The level never falls.
-pub(super) fn raise(txn: &mut Txn<'_>, op: OpSeq, to: u32) -> Result<Outcome, StoreError> {
-    let programs = programs(txn)?;
-    if let Some((name, program)) = programs.iter().find(|(_, program)| program.level < to) {
-        let why = format!("{name} goes up to level {}, not to level {to}", program.level);
-        return Ok(Outcome::Refused(why));
-    }
-    let before = level(txn)?;
-    if before < RETENTION_LEVEL && to >= RETENTION_LEVEL {
-        txn.put(&keys::holdings_since(), &Counter { value: op.0 });
-    }
-    let level = before.max(to);
-    txn.put(&keys::feature_level(), &Counter { value: level.into() });
-    Ok(Outcome::Done)
 }

@@ -1,15 +1,15 @@
 //! Records which members, labels and tokens each machine has, so that its removal finds all of them
-//! and nothing else. Below level 5, these functions change nothing.
+//! and nothing else.
 
 use std::collections::BTreeSet;
 
-use super::level::level;
+use super::level::follows;
 use super::records::{Described, MachineRecord, Server};
 use super::txn::{Txn, exists, get, scan, take};
 use super::{keys, mirrors};
 use crate::crypto::Role;
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::MACHINES_LEVEL;
 use crate::types::{ServerId, TokenHash};
 use crate::wire::machines::host;
 use crate::wire::registry::{Facts, Registry, machine_of_agent};
@@ -49,7 +49,7 @@ pub(super) fn change(
     machine: &str,
     change: impl FnOnce(&mut Facts),
 ) -> Result<(), StoreError> {
-    if level(txn)? >= MACHINES_LEVEL {
+    if follows(txn, Rule::Machines)? {
         let mut facts = facts(txn, machine)?;
         change(&mut facts);
         txn.put(&keys::machine(machine), &MachineRecord { facts });
@@ -57,7 +57,7 @@ pub(super) fn change(
     Ok(())
 }
 
-/// Records the labels of a removed server. A machine that has been dead since before level 5 has
+/// Records the labels of a removed server. A machine that has been dead since before [`Rule::Machines`] has
 /// never reported its members, so the server's own description names it.
 pub(super) fn forget_server(
     txn: &mut Txn<'_>,

@@ -114,6 +114,7 @@ pub(crate) mod recovery;
 mod relocate;
 mod rename;
 mod retention;
+mod rise;
 mod servers;
 mod sessions;
 mod shelving;
@@ -134,10 +135,4 @@ mod volumes;
 pub use crate::types::timing::REPLIES_KEPT;
 pub use apply::apply;
 pub(crate) use apply::apply_with_feed;
-/// The name under which this module was released.
-#[doc(hidden)]
-pub use grants as caps;
 pub use keys::SMALL;
-/// The name under which this module was released.
-#[doc(hidden)]
-pub use snapshot_view as past;

@@ -23,11 +23,11 @@
 use super::command::ShardMove;
 use super::inodes::At;
 use super::keys;
-use super::level::level;
+use super::level::follows;
 use super::records::{DeadShard, Move, Server, Shard, Stripe};
 use super::txn::{Txn, exists, get};
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::WITHHELD_ORDERS_LEVEL;
 use crate::types::{Epoch, ServerId, StripeId, StripeRecord};
 use crate::wire::shards::ShardId;
 
@@ -57,7 +57,7 @@ fn may_begin(read: &dyn Read, shard: ShardId, to: ServerId) -> Result<bool, Stor
 /// replace them. It is stripe 0 if the state does not prove that for any order.
 pub(crate) fn spared_below(read: &dyn Read, server: ServerId) -> Result<StripeId, StoreError> {
     if let Some(notice) = get(read, &keys::recovery())?.map(|recovery| recovery.signed.notice)
-        && level(read)? >= WITHHELD_ORDERS_LEVEL
+        && follows(read, Rule::WithheldOrders)?
         && let Some(described) = get(read, &keys::described(server))?
         && described.description.following.is_some_and(|it| it.recovery == notice.id && it.spares)
     {

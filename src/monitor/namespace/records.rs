@@ -234,7 +234,7 @@ records! {
         value: Vec<u8>,
     }
 
-    /// `HG`: permissions that guard a snapshot or the old versions of a record. Level 4.
+    /// `HG`: permissions that guard a snapshot or the old versions of a record.
     Guard {
         /// The inode that was removed, or the directory of the snapshot's volume.
         itself: Gate,
@@ -272,14 +272,14 @@ records! {
         birth: OpSeq,
     }
 
-    /// `NB`: the size of the records that a snapshot is the last one to show. Level 4.
+    /// `NB`: the size of the records that a snapshot is the last one to show.
     #[derive(Default)]
     Holding {
         /// The sizes, by the first snapshot that shows the records.
         since: BTreeMap<OpSeq, Size>,
     }
 
-    /// `ND`: the history of a volume was dropped early. Level 4.
+    /// `ND`: the history of a volume was dropped early.
     EarlyDrop {
         /// When that last happened, by the leader's clock.
         time: Timestamp,
@@ -289,14 +289,14 @@ records! {
         newest: OpSeq,
     }
 
-    /// `NM`: a copy of a directory outside the cluster. Level 4.
+    /// `NM`: a copy of a directory outside the cluster.
     MirrorRecord {
         /// The name of the client that recorded it.
         owner: String,
         mirror: Mirror,
     }
 
-    /// `NP`: a protected volume. Level 4.
+    /// `NP`: a protected volume.
     #[derive(Default)]
     Protection {
         /// How long each daily snapshot is protected.
@@ -365,7 +365,7 @@ records! {
         closing: Option<Closing>,
     }
 
-    /// `CS`: the directory to which an open or evicted session is restricted. Level 6.
+    /// `CS`: the directory to which an open or evicted session is restricted.
     SessionSubtree {
         /// Its owner, as in [`Session`].
         owner: String,
@@ -387,7 +387,7 @@ records! {
         at: Timestamp,
     }
 
-    /// `QA`: the outcome of an administrator's command, in case it is sent again. Level 4.
+    /// `QA`: the outcome of an administrator's command, in case it is sent again.
     Receipt {
         /// The command's outcome.
         outcome: Outcome,
@@ -514,25 +514,25 @@ records! {
         time: Timestamp,
     }
 
-    /// `YD`: a server's own description. Level 4.
+    /// `YD`: a server's own description.
     Described {
         description: Description,
         /// When it was written.
         birth: OpSeq,
     }
 
-    /// `YM`: the drive that holds a server's directory. Level 6.
+    /// `YM`: the drive that holds a server's directory.
     DriveRecord {
         drive: Drive,
     }
 
-    /// `YS`: a draining server is also in maintenance, which its one duty cannot say. Level 6.
+    /// `YS`: a draining server is also in maintenance, which its one duty cannot say.
     AnnouncedStop {
         /// When it was written.
         birth: OpSeq,
     }
 
-    /// `meta/recovery`: the recovery from which this group of monitors comes. Level 4.
+    /// `meta/recovery`: the recovery from which this group of monitors comes.
     Recovery {
         signed: SignedNotice,
         /// The state that was recovered.
@@ -588,7 +588,7 @@ records! {
         birth: OpSeq,
     }
 
-    /// `E/machine`: the members, labels and tokens of a machine. It outlives the machine. Level 5.
+    /// `E/machine`: the members, labels and tokens of a machine. It outlives the machine.
     #[derive(Default)]
     MachineRecord {
         facts: Facts,
@@ -618,7 +618,7 @@ records! {
         birth: OpSeq,
     }
 
-    /// `E/terms`: additions to a token's grant. Level 4.
+    /// `E/terms`: additions to a token's grant.
     #[derive(Default)]
     TokenTerms {
         is_reusable: bool,
@@ -626,7 +626,7 @@ records! {
         home: Option<Ino>,
     }
 
-    /// `E/volumes`: the directory in which a client may manage container volumes. Level 4.
+    /// `E/volumes`: the directory in which a client may manage container volumes.
     VolumeHome {
         /// `None` once the right is withdrawn. A path would let the client rename other
         /// directories into its reach.
@@ -634,7 +634,7 @@ records! {
         birth: OpSeq,
     }
 
-    /// `BC`: a volume that a container engine has created. Level 4.
+    /// `BC`: a volume that a container engine has created.
     ContainerVolume {
         settings: Settings,
         /// The clients that have used it, and have not deleted it since.
@@ -643,7 +643,7 @@ records! {
         deleted: Option<(Option<String>, Timestamp)>,
     }
 
-    /// `BK`: the Kubernetes claim of a container volume. Level 5.
+    /// `BK`: the Kubernetes claim of a container volume.
     #[derive(Default)]
     Claim {
         /// `NAMESPACE/NAME`.
@@ -652,7 +652,7 @@ records! {
         stage: Stage,
     }
 
-    /// `BH`: the latest hold of a container volume. Level 5.
+    /// `BH`: the latest hold of a container volume.
     HoldRecord {
         hold: Hold,
         /// The hold is free once none of these is open. A mount has two while it is upgraded.
@@ -662,7 +662,7 @@ records! {
         is_recalled: bool,
     }
 
-    /// `NK`: a snapshot that the CSI driver has created or deleted. Level 5.
+    /// `NK`: a snapshot that the CSI driver has created or deleted.
     ClaimSnapshot {
         size: VolumeSize,
         deleted: Option<Timestamp>,

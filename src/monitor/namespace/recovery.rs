@@ -99,8 +99,7 @@ pub(crate) fn knows(
     }
     Ok(match get(read, &keys::member(holder.role, &holder.name))? {
         Some(member) => member.revoked || member.key == Some(certified.key),
-        // Older releases record the key of a server that `okapifs up` has added only at its first
-        // renewal.
+        // An old state has no key for a server that `okapifs up` has added, until its first renewal.
         None => holder.role == Role::Server && servers::find(read, &holder.name)?.is_some(),
     })
 }
@@ -314,7 +313,7 @@ fn without_fast(
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::monitor::store::memory::MemoryStore;
     use crate::types::{ClusterId, KeyHash, Position, RecoveryNotice, Timestamp};
@@ -335,9 +334,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_client_without_a_record_is_a_stranger_even_with_a_recent_certificate() {
-        let (store, cluster, none) = (MemoryStore::new(), ClusterId(1), BTreeSet::new);
+    pub(crate) fn sample() -> Recovery {
+        let (cluster, none) = (ClusterId(1), BTreeSet::new);
         let (incarnation, inodes, time) = (Incarnation(2), Incarnation(2), Timestamp::default());
         let notice = RecoveryNotice {
             cluster,
@@ -348,7 +346,7 @@ mod tests {
             retires: Vec::new(),
             time,
         };
-        let recovery = Recovery {
+        Recovery {
             signed: SignedNotice { notice, signature: Vec::new() },
             origin: Origin {
                 recovery: None,
@@ -364,7 +362,13 @@ mod tests {
             ahead: none(),
             is_open: true,
             awaits_key: false,
-        };
+        }
+    }
+
+    #[test]
+    fn a_client_without_a_record_is_a_stranger_even_with_a_recent_certificate() {
+        let (store, recovery) = (MemoryStore::new(), sample());
+        let cluster = recovery.signed.notice.cluster;
         let mut state = Txn::new(&store);
         state.put(&keys::recovery(), &recovery);
         let is_known = |role, issued| {

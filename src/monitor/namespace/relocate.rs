@@ -12,8 +12,7 @@
 //!
 //! Extents that only snapshots show are moved too, because otherwise one such block would keep a
 //! whole stripe alive. They are [kept](super::history) in separate records. They are never merged,
-//! and only their location changes. Below level 3 nothing is kept, so no release moves a piece that
-//! claims to be kept.
+//! and only their location changes.
 
 use super::commit::{self, one_volume, prove};
 use super::fail::Fail;

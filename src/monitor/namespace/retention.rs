@@ -1,7 +1,7 @@
 //! Decides when snapshots are created, and when they may be deleted.
 //!
 //! Administrators create and delete named snapshots. A volume with a history gets automatic ones
-//! before it changes, and [`thinning`] decides which of those are kept. From level 4 on, the two
+//! before it changes, and [`thinning`] decides which of those are kept. The two
 //! kinds ignore each other: a named snapshot never stands in for an automatic one, because it may
 //! be deleted a moment later.
 
@@ -9,20 +9,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::command::Outcome;
 use super::inodes::At;
-use super::level::level;
+use super::level::follows;
 use super::records::{History, Protection, Snapshot};
 use super::snapshots::{self, name_of, named, standing};
 use super::txn::{Txn, exists, get, last, scan};
 use super::{keys, mirrors, protection, thinning};
 use crate::env::steady::Aging;
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::RETENTION_LEVEL;
 use crate::types::{Ino, OpSeq, VolumeId, limits};
 use crate::wire::mutations::Op;
 use crate::wire::queries::SnapshotId;
 use crate::wire::retention::{Weakening, time_left};
 
-/// Maximum number of named snapshots per volume. Below level 4, automatic ones count too.
+/// Maximum number of named snapshots per volume.
 const SNAPSHOTS_MAX: usize = 1_000;
 
 /// Automatic snapshots are at least this many seconds apart.
@@ -50,7 +50,7 @@ pub(super) fn create(
             "there is a snapshot {name} already: take another name"
         )));
     }
-    let is_apart = level(txn)? >= RETENTION_LEVEL;
+    let is_apart = follows(txn, Rule::SeparateSnapshots)?;
     let counts = |found: &Result<(_, Snapshot), StoreError>| {
         !is_apart || found.as_ref().is_ok_and(|(_, one)| !one.deleted && one.is_named())
     };
@@ -119,16 +119,16 @@ fn mark_volume(txn: &mut Txn<'_>, at: At, volume: VolumeId) -> Result<(), StoreE
     if protection::make_snapshot_if_due(txn, at, volume)? || !exists(txn, &keys::history(volume))? {
         return Ok(());
     }
-    let latest = match level(txn)? {
-        RETENTION_LEVEL.. => snapshots::latest_automatic(txn, volume)?,
-        _ => snapshots::latest(txn, volume)?,
+    let latest = match follows(txn, Rule::SeparateSnapshots)? {
+        true => snapshots::latest_automatic(txn, volume)?,
+        false => snapshots::latest(txn, volume)?,
     };
     // The latest snapshot may also be dated in the future, by another leader's clock.
     if latest.is_some_and(|(_, one)| at.time.seconds.abs_diff(one.time.seconds) < MARK_EVERY_S) {
         return Ok(());
     }
     let (op, name) = (snapshots::before(at), name_of(at.time));
-    // Below level 4, that state may have a named snapshot.
+    // Without `Rule::SeparateSnapshots`, that state may have a named snapshot.
     if !exists(txn, &keys::snapshot(volume, op))? && named(txn, volume, &name)?.is_none() {
         snapshots::insert(txn, at, SnapshotId { volume, op }, name)?;
     }

@@ -8,15 +8,14 @@ use super::inodes::At;
 use super::keys;
 use super::level;
 use super::machines;
-use super::query;
 use super::records::{AnnouncedStop, Described, DriveRecord, Goodbye, Move, Server};
 use super::recovery;
 use super::stripes;
 use super::trust;
 use super::txn::{Txn, exists, get, scan, take};
 use crate::crypto::Role;
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::{LASTING_DRAIN_LEVEL, LENDING_LEVEL};
 use crate::types::{
     Epoch, OpSeq, ServerChanges, ServerDuty, ServerId, StorageClass, StripeId, StripeRecord,
     TicketKey, Weight, limits,
@@ -69,7 +68,8 @@ pub(super) fn register(
             (id, Server { epoch, info, given_up: false, birth: at.op, ..server })
         }
         None => {
-            let is_lent = name.starts_with(lending::PREFIX) && query::level(txn)? >= LENDING_LEVEL;
+            let is_lent =
+                name.starts_with(lending::PREFIX) && level::follows(txn, Rule::LentClass)?;
             let class = if is_lent { StorageClass::LENT } else { StorageClass::NONE };
             let class = if is_fast { StorageClass::FAST } else { class };
             (ServerId(at.op.0), Server { class, ..Server::new(name, info, key, at.op) })
@@ -83,7 +83,7 @@ pub(super) fn register(
 
 /// Applies an administrator's changes to a server's duty, weight or class.
 ///
-/// From level 6 on, a drain and maintenance do not replace each other. The server then has both,
+/// A drain and maintenance do not replace each other. The server then has both,
 /// until a request for any other duty than maintenance ends its maintenance.
 pub(super) fn set(
     txn: &mut Txn<'_>,
@@ -95,7 +95,7 @@ pub(super) fn set(
     let duty = match (server.duty, changes.duty) {
         (ServerDuty::Drain, Some(ServerDuty::Maintenance))
         | (ServerDuty::Maintenance, Some(ServerDuty::Drain))
-            if query::level(txn)? >= LASTING_DRAIN_LEVEL =>
+            if level::follows(txn, Rule::LastingDrains)? =>
         {
             txn.put(&keys::announced_stop(id), &AnnouncedStop { birth: at.op });
             ServerDuty::Drain

@@ -27,10 +27,11 @@ use super::stripes;
 use super::subtrees;
 use super::txn::{Txn, get, scan, take};
 use crate::crypto::Role;
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::StoreError;
 use crate::types::{Errno, Ino, OpSeq, SessionId, StripeId, limits};
 use crate::wire::metadata::{ClientInfo, TakeOver};
-use crate::wire::mutations::{Op, Reply};
+use crate::wire::mutations::Reply;
 
 /// A command stops closing a session once it has changed this many records. Its last step may touch
 /// at most a few thousand more.
@@ -201,7 +202,7 @@ fn close_ranges(
     id: SessionId,
     evicted: bool,
 ) -> Result<bool, StoreError> {
-    if !evicted || level::level(txn)? < Op::Steps(Vec::new()).since() {
+    if !evicted || !level::follows(txn, Rule::KeptInodeNumbers)? {
         drop_inode_numbers(txn, id)?;
     }
     for (start, range) in stripes::ranges_of(txn, id, IdKind::Stripes)? {

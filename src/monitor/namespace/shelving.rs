@@ -4,7 +4,7 @@
 //! are. That is cheap, and exact if every snapshot that shows the file shows the same content.
 //!
 //! If the file was written in between, an old snapshot of its first byte would hold all that came
-//! later. So from level 4 on, such a file is taken apart in the background. Each extent is then
+//! later. So such a file is taken apart in the background. Each extent is then
 //! kept only for the snapshots that show it.
 
 use super::extents::Surgery;
@@ -12,12 +12,12 @@ use super::history;
 use super::holdings::{self, KEPT_RECORD_BYTES, Kept};
 use super::inodes::At;
 use super::keys;
-use super::level::level;
+use super::level::follows;
 use super::records::{Inode, Record, Size};
 use super::txn::{Txn, scan};
 use super::usage;
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Read, StoreError, prefix_end};
-use crate::types::level::RETENTION_LEVEL;
 use crate::types::{DataVersion, Ino, OpSeq};
 
 /// The part of a file's life that snapshots show.
@@ -28,9 +28,9 @@ pub(super) struct Life {
     first_content: DataVersion,
 }
 
-/// Returns the life of a file whose inode is kept. Returns `None` below level 4.
+/// Returns the life of a file whose inode is kept. Returns `None` without [`Rule::Unshelving`].
 pub(super) fn life(read: &dyn Read, ino: Ino) -> Result<Option<Life>, StoreError> {
-    if level(read)? < RETENTION_LEVEL {
+    if !follows(read, Rule::Unshelving)? {
         return Ok(None);
     }
     let key = keys::inode(ino);

@@ -1,7 +1,7 @@
 //! The table of snapshots: finds a volume's snapshots, and adds new ones.
 //!
 //! A snapshot is the state after an action. An automatic one shows the state just before the
-//! action that makes it, and from level 4 on a named one does too. Each action thus has a key of
+//! action that makes it, and a named one does too. Each action thus has a key of
 //! its own, and no snapshot can take the place of another.
 
 use super::gates;

@@ -1,6 +1,6 @@
 //! Keeps a restricted mount in its directory when that directory is renamed.
 //!
-//! A client's policy names its subtree by a path, but a mount shows an inode. From level 6 on, the
+//! A client's policy names its subtree by a path, but a mount shows an inode. The
 //! path is therefore resolved when a mount opens its first session, and the result is stored with
 //! the session (`CS`). The mount's later sessions inherit it, until an administrator sets the
 //! client's subtree again. A mount never names the inode itself.
@@ -11,8 +11,8 @@ use super::inodes::entry;
 use super::records::{Session, SessionSubtree};
 use super::txn::{Txn, exists, get, take};
 use super::{keys, level, query};
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::SUBTREE_LEVEL;
 use crate::types::{FileKind, Ino, SessionId, VolumeId};
 use crate::wire::metadata::NONCE_MOUNT_BITS;
 
@@ -74,7 +74,7 @@ pub(crate) fn missing(read: &dyn Read) -> Result<BTreeMap<String, Vec<u8>>, Stor
 /// path.
 pub(super) fn store(txn: &mut Txn<'_>, id: SessionId, session: &Session) -> Result<(), StoreError> {
     let path = query::client_policy(txn, &session.owner)?.subtree;
-    if path.is_empty() || level::level(txn)? < SUBTREE_LEVEL {
+    if path.is_empty() || !level::follows(txn, Rule::Subtrees)? {
         return Ok(());
     }
     let (owner, mount) = (session.owner.clone(), session.nonce & NONCE_MOUNT_BITS);
@@ -106,11 +106,6 @@ pub(super) fn resolve_again(
         }
     }
     Ok(())
-}
-
-/// Stores the directories of the mounts that have started at a lower level.
-pub(super) fn after_level_rise(txn: &mut Txn<'_>, before: u32) -> Result<(), StoreError> {
-    if before < SUBTREE_LEVEL { resolve_again(txn, |_| true) } else { Ok(()) }
 }
 
 pub(super) fn forget(txn: &mut Txn<'_>, id: SessionId) -> Result<(), StoreError> {

@@ -14,13 +14,13 @@ use super::gates;
 use super::history;
 use super::inodes::{At, change_directory, directory, entry, live, named, touch};
 use super::keys;
-use super::level::level;
+use super::level::follows;
 use super::orphans;
 use super::records::{Entry, Grant, Inode, LinkName};
 use super::sessions;
 use super::txn::{Txn, take};
 use super::usage;
-use crate::types::level::ALL_DEFER_LEVEL;
+use crate::monitor::migrations::Rule;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp, VolumeId, limits, sealed};
 use crate::wire::mutations::{Create, Removed, Reply, TmpFile, check_name};
 
@@ -40,8 +40,7 @@ pub(super) fn create(
         return Ok(Reply::Inode(attr));
     }
     let has_quota = file_quota::limit(txn, attr.volume)?.is_some();
-    // An older mount can neither predict inherited ACLs nor reserve inodes.
-    if (attr.xattrs > 0 || has_quota) && level(txn)? < ALL_DEFER_LEVEL {
+    if (attr.xattrs > 0 || has_quota) && !follows(txn, Rule::WideDelegations)? {
         return Ok(Reply::Inode(attr));
     }
     grant_to_creator(txn, at, session, create);

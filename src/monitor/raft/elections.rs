@@ -1,7 +1,7 @@
 //! The pure logic that decides when a member starts an election and when a leader steps down.
 //!
 //! openraft's election timer never makes an isolated leader step down, and its pre-vote needs a
-//! message that older releases lack. So that timer is disabled, and this module decides instead. It
+//! message that the previous release lacks. So that timer is disabled, and this module decides instead. It
 //! adds three things to the rules of the Raft paper:
 //!
 //! * **Heartbeats.** The leader sends dedicated heartbeat messages, which wait neither for a disk

@@ -12,7 +12,7 @@
 //! The Raft log is therefore the store's write-ahead log. After a crash the store is consistent but
 //! some entries behind. The log has those entries, and the same commands produce the same state.
 //!
-//! The protocol comes from openraft 0.10 (0.9 in older releases). Elections are decided here
+//! The protocol comes from openraft 0.10. Elections are decided here
 //! (`elections`, `heartbeats`), with a pre-vote, and with leaders that step down when they cannot
 //! reach a majority. Many readers share each ReadIndex round (`confirm`). A member that lags behind
 //! the start of the log is sent the whole state (`snapshot`). A member with a full disk waits for
@@ -104,7 +104,6 @@ use types::{LogId, Peer, Proposal, TypeConfig, Watched};
 use crate::env::worker::Thread;
 use crate::env::{sometimes, task};
 use crate::monitor::namespace::command::{Applied, Command, Outcome};
-use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, Store, StoreError};
 use crate::types::MonitorId;
 
@@ -203,9 +202,6 @@ pub(crate) enum ProposeError {
     /// The action is too long for a log entry.
     #[error("that is too much for one change: send it in parts")]
     TooLong,
-    /// The cluster's level is too low for the command: some monitor might be unable to decode it.
-    #[error("this feature needs a newer okapifs: `okapifs status` says which machines to upgrade")]
-    TooNew,
     /// This monitor's Raft has stopped, because it was shut down or its disk failed.
     #[error("this monitor's Raft has stopped: {0}")]
     Stopped(String),
@@ -387,7 +383,6 @@ impl Raft {
         command: &Command,
     ) -> Result<impl Future<Output = Result<Vec<Outcome>, ProposeError>> + Send + use<>, ProposeError>
     {
-        self.check_level(command)?;
         let mut leadership = self.status();
         let term = leadership.borrow().term;
         self.record_support(term);
@@ -448,14 +443,6 @@ impl Raft {
             // A confirmation renews the lease. If it fails, the next attempt shows why.
             drop(self.inner.confirm_leading.confirm().await);
         }
-    }
-
-    /// Keeps a command out of the log unless every member can decode it.
-    fn check_level(&self, command: &Command) -> Result<(), ProposeError> {
-        let level = query::level(&*self.inner.store);
-        let level = level.map_err(|error| ProposeError::Stopped(error.to_string()))?;
-        let is_allowed = command.actions.iter().all(|action| action.since() <= level);
-        is_allowed.then_some(()).ok_or(ProposeError::TooNew)
     }
 
     /// Returns true if the leader's heartbeats no longer arrive. [`Self::status`] keeps naming that
@@ -530,8 +517,8 @@ impl Raft {
 
 /// Opens the log and checks that it matches the store. Also returns the last durably applied entry.
 ///
-/// A member of an older release purges its log before a received snapshot has replaced its state.
-/// If it crashes in between, its log is empty and starts beyond its state. The member then
+/// With openraft 0.9, a member purged its log before a received snapshot had replaced its state.
+/// If it crashed in between, its stored log is empty and starts beyond its state. The member then
 /// continues as if it had received no snapshot. Losing the purged entries is safe: the other
 /// members already have their effects, or they would not have needed to send a snapshot.
 async fn open(

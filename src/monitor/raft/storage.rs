@@ -132,7 +132,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         self.log.append(entries.into_iter().map(types::record).collect(), done);
         if changes_members {
             // A leader must not lose an entry that has taken other members' votes. They would
-            // refuse its shorter log, and members of older releases would not stand themselves.
+            // refuse its shorter log.
             self.flushes.wait_for(first).await?;
         }
         Ok(())

@@ -20,8 +20,6 @@ use tokio::time::Instant;
 
 use super::elections::View;
 use super::{ANSWER_MS, Raft};
-use crate::monitor::namespace::query;
-use crate::types::level::LAST_SUPPORT_LEVEL;
 use crate::wire::peers::{Answer, Ask};
 
 /// The times at which this member last supported a leader.
@@ -69,12 +67,12 @@ impl Raft {
     }
 
     /// Returns the minimum age of all leases from terms below `term`, in which this member leads.
-    /// Returns `None` if the cluster's level is too low or no majority answers.
+    /// Returns `None` if the voters have changed in this term, or no majority answers.
     pub(crate) async fn age_of_earlier_leases(&self, term: u64) -> Option<Duration> {
         let members = self.inner.metrics.borrow_watched().membership_config.clone();
         // Only the voters that elected this leader are certain to overlap with earlier majorities.
         let has_changed = members.log_id().is_some_and(|id| id.leader_id.term >= term);
-        if has_changed || query::level(&*self.inner.store).ok()? < LAST_SUPPORT_LEVEL {
+        if has_changed {
             return None;
         }
         let voters = members.membership().get_joint_config().clone();

@@ -10,6 +10,7 @@ use crate::env::system::lock::LockError;
 use crate::env::system::rpc::{BindError, ConnectError};
 use crate::monitor::raft::{ProposeError, RaftError};
 use crate::monitor::store::StoreError;
+use crate::types::level::PREVIOUS_RELEASE;
 use crate::types::{ClusterId, Incarnation, Levels, MonitorId, OpSeq, Width};
 
 /// A monitor's start-up configuration.
@@ -130,6 +131,17 @@ pub(crate) enum RunError {
         /// The cluster's level.
         level: u32,
     },
+    /// The cluster needs a migration, but an older program still serves it.
+    #[error(
+        "{member} still runs an older okapifs, and the cluster is at level {level}: install {PREVIOUS_RELEASE} on this machine and upgrade the cluster to that first. Or unmount everywhere, stop all nodes, and install this okapifs on each before you start it"
+    )]
+    OlderProgram { member: String, level: u32 },
+    /// The cluster needs a migration, which would pass `hold_level`.
+    #[error(
+        "the cluster is at level {level}, so this okapifs must raise it to level {}, and no downgrade is possible afterwards: remove `hold_level` from monitor.toml, or run {PREVIOUS_RELEASE} first",
+        Levels::OURS.newest
+    )]
+    HeldDuringMigration { level: u32 },
     /// `hold_level` is below the oldest level that this release supports.
     #[error(
         "`hold_level = {held}` is too low, this okapifs needs at least level {}: remove it from monitor.toml, or run the previous release",

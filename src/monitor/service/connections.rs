@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 use super::group::peers::Peers;
 use crate::crypto::Role;
 use crate::env::system::rpc::Caller;
-use crate::monitor::namespace::query;
 use crate::wire::encode;
 use crate::wire::metadata::Notice;
 
@@ -106,7 +105,7 @@ pub(crate) async fn keep_introduced(peers: Arc<Peers>, connections: Arc<Connecti
     let mut changes = peers.links.changes();
     loop {
         connections.introduce(peers.links.addresses());
-        match query::level(&*peers.store) {
+        match peers.level() {
             Ok(level) => connections.show_out_all_but(level),
             Err(error) => log::error!("{error}: the cluster's level cannot be read"),
         }

@@ -143,8 +143,7 @@ impl Service for Dispatcher {
     /// level is unknown, and all supported levels are accepted. A caller that gets the wrong level
     /// this way is later made to reconnect (`connections`).
     fn levels(&self, role: Option<Role>) -> Levels {
-        let store = &*self.peers.store;
-        match (query::cluster(store), query::level(store)) {
+        match (query::cluster(&*self.peers.store), self.peers.level()) {
             (Ok(Some(_)), Ok(level)) if role == Some(Role::Monitor) => {
                 Levels { oldest: level, ..Levels::OURS }
             }

@@ -28,8 +28,10 @@ use crate::env::sometimes;
 use crate::env::task::JoinSet;
 use crate::monitor::backup::Recorder;
 use crate::monitor::metrics;
+use crate::monitor::namespace::command::{Action, Command, Outcome};
+use crate::monitor::namespace::query;
 use crate::monitor::raft::{Proof, RaftStatus};
-use crate::types::Incarnation;
+use crate::types::{Incarnation, Levels};
 
 /// How long a newly elected leader waits before it retries confirming its majority and reading its
 /// store.
@@ -87,12 +89,12 @@ impl Monitor {
     async fn begin_leadership(&self, term: u64) -> Arc<Leadership> {
         loop {
             let recovered = match self.consensus.confirm(Proof::Current).await {
-                Ok(confirmed) if confirmed == term => {
+                Ok(confirmed) if confirmed == term => self.migrate(term).await.and_then(|()| {
                     let (member, recorder) = (Arc::clone(&self.member), Arc::clone(&self.recorder));
                     let (clock, consensus) = (Arc::clone(&self.clock), Arc::clone(&self.consensus));
                     Leadership::for_new_leader(term, member, recorder, clock, consensus)
                         .map_err(|error| error.to_string())
-                }
+                }),
                 Ok(newer) => Err(format!("it leads in term {newer} by now")),
                 Err(error) => Err(error.to_string()),
             };
@@ -105,6 +107,24 @@ impl Monitor {
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Raises a level that this program no longer runs at. The whole old log is applied by now.
+    async fn migrate(&self, term: u64) -> Result<(), String> {
+        let Levels { oldest, newest } = Levels::OURS;
+        let level = query::level(&*self.recorder).map_err(|error| error.to_string())?;
+        if level >= oldest {
+            return Ok(());
+        }
+        let command =
+            Command { term, time: self.clock.now(), actions: vec![Action::Migrate(newest)] };
+        let outcomes =
+            self.consensus.raft.propose(&command).await.map_err(|error| error.to_string())?;
+        if outcomes != [Outcome::Done] {
+            return Err("another monitor has led meanwhile".to_owned());
+        }
+        log::info!("the cluster is migrated from level {level} to level {newest}");
+        Ok(())
     }
 
     pub(crate) fn end_leadership(&self) {

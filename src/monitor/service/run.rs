@@ -18,7 +18,7 @@ use super::dispatch::Dispatcher;
 use super::group::links::Links;
 use super::group::part_files;
 use super::group::peers::{self, Peers};
-use super::group::{join, members, restart, retirement};
+use super::group::{join, members, migration, restart, retirement};
 use super::issuer::Issuer;
 use super::machine::TimedMachine;
 use super::member::Member;
@@ -212,6 +212,7 @@ async fn begin(
         let (credentials, tls) = (config.credentials.clone(), config.dir.join("tls"));
         Renewal::new(credentials, tls, config.monitors.clone()).until_valid().await;
     }
+    migration::decide(peers).await?;
     let incarnation = join::incarnation(config, peers).await?;
     peers.links.at_incarnation(incarnation);
     let dispatcher = Arc::new(Dispatcher::new(Arc::clone(peers)));
@@ -233,6 +234,7 @@ async fn begin(
     }
     let mut company = JoinSet::new();
     company.spawn(members::run(Arc::clone(peers), id, raft.clone()));
+    company.spawn(migration::watch(Arc::clone(peers)));
     company.spawn(retirement::announce(Arc::clone(peers)));
     let (introduced, monitors) = (Arc::clone(peers), config.monitors.clone());
     company.spawn(async move {

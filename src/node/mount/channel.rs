@@ -48,7 +48,7 @@ impl Channel {
         self.send_with(message, None).await
     }
 
-    /// Attaches a descriptor to the message. A release that does not expect one never notices it.
+    /// Attaches a descriptor to the message.
     pub(super) async fn send_with(
         &mut self,
         message: impl Encode,
@@ -56,8 +56,7 @@ impl Channel {
     ) -> io::Result<()> {
         let bytes = wire::encode_unbounded(&message);
         // A read ends after the bytes that carry a descriptor, and tokio takes a short read for an
-        // empty socket. So the descriptor goes with the whole length, which 0.2.0 reads in one
-        // call.
+        // empty socket. So the descriptor goes with the whole length, and not with its first byte.
         let length = (bytes.len() as u64).to_le_bytes();
         self.0
             .async_io(Interest::WRITABLE, || send_bytes(&self.0, &length, descriptor.as_slice()))

@@ -17,7 +17,7 @@ use crate::host::config::{ClientFile, ConfigFile, edit};
 use crate::types::{Incarnation, Ino};
 use crate::wire::metadata::Refusal;
 
-/// Tells a successor the inode of the mounted directory. An older release would refuse a new
+/// Tells a successor the inode of the mounted directory. After a downgrade, it would refuse a new
 /// argument.
 pub(super) const ROOT_VARIABLE: &str = "OKAPIFS_PREDECESSOR_ROOT";
 /// How long the monitors may take to serve a mount that no agent supervises.

@@ -122,7 +122,7 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     if let Some(only) = fs.kept_to() {
         let monitors = request.source.monitors.join(",");
         let note = format!("this client may see only {only}: mount {monitors}:{only}");
-        // A predecessor or guard of an older release expects a single line.
+        // A predecessor or a keeper expects a single line.
         match request.launch {
             Launch::Background => print::line(format_args!("{}{note}", background::NOTE)),
             _ => log::warn!("{note}"),

@@ -54,8 +54,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The prefix of the socket names.
 const PREFIX: &str = "okapifs-mount-";
 
-/// The reason for a request, which is sent as a single byte. An older release treats every byte as
-/// `Unmount`.
+/// The reason for a request, which is sent as a single byte.
 #[derive(Clone, Copy)]
 pub(crate) enum Occasion {
     Unmount = b'?' as isize,
@@ -242,7 +241,7 @@ fn generations(device: &str) -> io::Result<BTreeSet<u64>> {
     Ok(names()?.iter().filter_map(generation).collect())
 }
 
-/// The first generation has no suffix, because older releases know only that name.
+/// The first generation has no suffix.
 fn name(device: &str, generation: u64) -> String {
     match generation {
         0 => device.to_owned(),

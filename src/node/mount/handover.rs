@@ -151,6 +151,7 @@ pub(super) async fn adopt(
     fs.inherit(&dump, run_lock).await;
     adoption.inherit();
     sometimes!("a successor has loaded the journal");
+    let journal = journal.context("the old process has sent no journal")?;
     let pending = Arc::new(Pending::new(channel.share()?, journal)?);
     keep(&number, Descriptors::new(fs, kernel()?, Arc::downgrade(&pending))?)?;
     sometimes!("a successor has a keeper");

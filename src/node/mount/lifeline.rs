@@ -47,8 +47,8 @@ pub(super) struct State {
 /// learn the outcome from this, so it does not depend on the successor's survival.
 pub(super) struct Pending {
     predecessor: Partner,
-    /// The predecessor's journal. Release 0.2.0 does not send it.
-    journal: Option<OwnedFd>,
+    /// The predecessor's journal.
+    journal: OwnedFd,
 }
 
 /// The process at the other end.
@@ -85,7 +85,7 @@ impl Descriptors {
 
 impl Pending {
     /// `channel` is the successor's end, on which only the last message is still to come.
-    pub(super) fn new(channel: OwnedFd, journal: Option<OwnedFd>) -> io::Result<Self> {
+    pub(super) fn new(channel: OwnedFd, journal: OwnedFd) -> io::Result<Self> {
         Ok(Self { predecessor: Partner::creator_of(channel)?, journal })
     }
 
@@ -94,10 +94,7 @@ impl Pending {
     pub(super) fn is_given_to(&self, pid: u32) -> io::Result<bool> {
         loop {
             let is_final = self.predecessor.hangs_up_soon();
-            let is_given = match &self.journal {
-                Some(journal) => Journal::is_given_to(journal, pid)?,
-                None => rustix::io::ioctl_fionread(&self.predecessor.socket)? > 0,
-            };
+            let is_given = Journal::is_given_to(&self.journal, pid)?;
             if is_given || is_final {
                 return Ok(is_given);
             }
@@ -113,8 +110,7 @@ impl Partner {
         all.extend(state.map(AsFd::as_fd));
         let pending = kit.state.as_ref().and_then(|state| state.pending.upgrade());
         if let Some(pending) = &pending {
-            all.push(pending.predecessor.socket.as_fd());
-            all.extend(pending.journal.as_ref().map(AsFd::as_fd));
+            all.extend([pending.predecessor.socket.as_fd(), pending.journal.as_fd()]);
         }
         send_bytes(&socket, &[0], &all)?;
         in_own_session(command);
@@ -141,8 +137,9 @@ impl Partner {
             pending: Weak::new(),
         };
         let state = Vec::from_iter(all.by_ref().take(3)).try_into().ok().map(state);
-        let pending = all.next().map(|channel| Pending::new(channel, all.next())).transpose()?;
-        Ok((parent, Descriptors { connection, state }, pending))
+        let pending =
+            all.next().zip(all.next()).map(|(channel, journal)| Pending::new(channel, journal));
+        Ok((parent, Descriptors { connection, state }, pending.transpose()?))
     }
 
     fn creator_of(socket: OwnedFd) -> io::Result<Self> {

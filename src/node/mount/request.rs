@@ -78,11 +78,6 @@ impl Request<'_> {
         let mut configured = match &self.options.config {
             Some(dir) if dir.is_dir() => find::configured(&find::config_dir(dir)?)?,
             Some(dir) => bail!("there is no configuration directory {}", dir.display()),
-            // Release 0.2.0 does not pass on the directory that it has found, but its mount knows
-            // it.
-            None if self.launch == Launch::Successor && self.cluster.is_none() => {
-                find::cluster_of(self.mountpoint, None).or_else(|_| find::cluster(None))?
-            }
             None => find::cluster(self.cluster)?,
         };
         let mut others = std::mem::replace(&mut configured.monitors, self.source.monitors.clone());

@@ -4,7 +4,7 @@
 //! The new process connects like any other mount. It then continues on the old process's kernel
 //! connection ([`handover`]), and the old process exits.
 //!
-//! If one of the two programs or the cluster's level is too old for that, the new process creates
+//! If the journal has overflowed, or the certificate or the directory has changed, the new process creates
 //! a new mount in the same place. The old process then keeps serving the files that were
 //! open, and exits when the last one is closed. The two are coherent in the same way as mounts on
 //! two machines.

@@ -62,7 +62,6 @@ impl Notifications {
 
     /// Watches the status for as long as it is polled.
     pub(super) async fn watch(self: Arc<Self>) {
-        // Older releases have stored only the health, which is still one of the keys.
         let file = self.node.agent().join("notified");
         let stored = fs::read_to_string(&file).unwrap_or_else(|_| "ok".to_owned());
         let mut changes = Changes::new(stored.lines().map(str::to_owned).collect());

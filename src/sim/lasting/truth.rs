@@ -15,7 +15,7 @@ const ROOMY_BYTES: u64 = 64 << 20;
 /// Checks that `status` counts on no server and no monitor that is of no use.
 pub(super) async fn check_status(cluster: &Cluster) {
     let before = cluster.stripes();
-    let (Ok(status), Ok(Some(outlook))) =
+    let (Ok(status), Ok(outlook)) =
         (cluster.admin.status().await, cluster.admin.outlook(&[]).await)
     else {
         // The visitor notices if the monitors stay unavailable.

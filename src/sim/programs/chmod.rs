@@ -197,10 +197,7 @@ impl<'a> Chmod<'a> {
             let shown = stored(self.history.cluster, attr.ino).map(|stored| {
                 let [uid, gid] =
                     [stored.uid, stored.gid].map(|id| mount.setup.policy().to_local(id));
-                // Below level 5, a replayed chown gets a new ctime.
-                let ctime =
-                    if mount.session() == owner.session { stored.ctime } else { attr.ctime };
-                Attr { uid, gid, ctime, birth: attr.birth, ..stored }
+                Attr { uid, gid, birth: attr.birth, ..stored }
             });
             if shown.as_ref() != Some(attr) {
                 self.fail(Checker::Names, format_args!("{attr:?} is stored as {shown:?}"));

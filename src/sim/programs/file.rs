@@ -27,7 +27,6 @@ use crate::sim::history::{Fate, History, Span};
 use crate::sim::models::register::{Call, Register};
 use crate::sim::models::unexplained;
 use crate::types::gates::{READ, User};
-use crate::types::level::{GATES_LEVEL, SURVEY_LEVEL};
 use crate::types::limits::BLOCK;
 use crate::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange, SessionId};
 use crate::wire::admin::{Request, Response};
@@ -424,7 +423,7 @@ impl<'a> File<'a> {
             let mut name = format!("s{}-in-{}", self.next_number(), self.dir);
             let mut request = Request::CreateSnapshot { directory, name: name.clone() };
             // The snapshots of `diff` and `mirror` make the same promises.
-            if admin.level() >= SURVEY_LEVEL && self.random.below(3) == 0 {
+            if self.random.below(3) == 0 {
                 name.insert(0, TEMPORARY);
                 request =
                     Request::Mirror(mirrors::Request::Snapshot { directory, name: name.clone() });
@@ -485,9 +484,6 @@ impl<'a> File<'a> {
     }
 
     async fn open_old(&self, mount: &Mount) {
-        if self.history.cluster.shape.held_level.is_some_and(|level| level < GATES_LEVEL) {
-            return;
-        }
         let (pid, deleted) = (mount.process.pid, [Errno::NotFound, Errno::Stale]);
         let known = |(name, it): (&String, &Snapshot)| (name.clone(), it.inodes.get(&pid).copied());
         let snapshot = self.snapshots.borrow().last_key_value().map(known);

@@ -22,7 +22,6 @@ use crate::sim::crash::Thread;
 use crate::sim::history::{History, Span};
 use crate::sim::models::names::{Call, Change, Name, Names, TOP, Tag};
 use crate::sim::models::unexplained;
-use crate::types::level::WHITEOUT_LEVEL;
 use crate::types::{Errno, FileKind, Ino};
 use crate::wire::mutations::RenameMode;
 
@@ -131,10 +130,7 @@ impl<'a> Tree<'a> {
             Step::Rename => _ = self.change(mount, rename).await,
             Step::Move => {
                 let to = (self.directory(mount).await, other);
-                let held_level = self.history.cluster.shape.held_level;
-                let has_whiteout = held_level.is_none_or(|level| level >= WHITEOUT_LEVEL)
-                    && self.random.below(3) == 0;
-                let leaves = has_whiteout.then(|| self.new_tag());
+                let leaves = (self.random.below(3) == 0).then(|| self.new_tag());
                 self.whiteouts.borrow_mut().extend(leaves);
                 self.change(mount, Change::Rename { from: name, to, replaces: true, leaves }).await;
             }

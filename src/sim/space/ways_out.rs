@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use tokio::time::{Instant, sleep};
 
 use super::files::Files;
@@ -65,7 +65,6 @@ pub(super) async fn give_up_lost_files(files: &Files<'_>, servers: &[String]) {
     sleep(NOTICE).await;
     eventually(Checker::Space, async || {
         let holders = lost::holders(admin, &stripes_needing(cluster, servers)?).await?;
-        let holders = holders.context("the level is too low")?;
         let request = Request::Paths(holders.files.into_iter().collect());
         let paths = payload!(admin.ask(&request).await?, Response::Paths)?;
         let number = |path: Vec<u8>| String::from_utf8_lossy(&path).trim_start_matches('/').parse();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow};
 
 use crate::crypto::{Credentials, Role};
 use crate::env::system::renewal::Renewal;
@@ -11,7 +11,6 @@ use crate::env::system::rpc::Connection;
 use crate::host::config::find;
 use crate::host::config::node_dir::{AGENT, NodeDir};
 use crate::types::Incarnation;
-use crate::types::level::{MACHINES_LEVEL, SHUTDOWN_LEVEL};
 use crate::wire;
 use crate::wire::agent::{Request, Response, UnitStatus};
 
@@ -67,10 +66,6 @@ impl AgentLink {
 
     /// Has the agent run its notification program, and returns the description of the result.
     pub(crate) async fn test_notification(&self) -> anyhow::Result<String> {
-        ensure!(
-            self.connection.level() >= MACHINES_LEVEL,
-            "the agent runs an older okapifs: run `okapifs upgrade` first"
-        );
         match self.ask(&Request::TestNotification, NOTIFY_TIMEOUT).await? {
             Response::Notified(result) => result.map_err(anyhow::Error::msg),
             _ => Err(unexpected()),
@@ -79,9 +74,6 @@ impl AgentLink {
 
     /// Returns true if the agent's machine is shutting down, and its mounts still need the cluster.
     pub(crate) async fn is_unmounting(&self) -> anyhow::Result<bool> {
-        if self.connection.level() < SHUTDOWN_LEVEL {
-            return Ok(false);
-        }
         match self.ask(&Request::IsUnmounting, ANSWER_TIMEOUT).await? {
             Response::IsUnmounting(answer) => Ok(answer),
             _ => Err(unexpected()),
@@ -90,9 +82,6 @@ impl AgentLink {
 
     /// Tells the agent that its machine's mounts have ended. Returns the other agents' addresses.
     pub(crate) async fn report_unmounted(&self) -> anyhow::Result<BTreeSet<String>> {
-        if self.connection.level() < SHUTDOWN_LEVEL {
-            return Ok(BTreeSet::new());
-        }
         match self.ask(&Request::Unmounted, ANSWER_TIMEOUT).await? {
             Response::Peers(addresses) => Ok(addresses),
             _ => Err(unexpected()),

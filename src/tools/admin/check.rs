@@ -136,7 +136,7 @@ impl Check {
     }
 
     /// Returns the [holders](lost::holders) of the unreadable stripes that the check has found.
-    pub(crate) async fn holders(&self) -> anyhow::Result<Option<Holders>> {
+    pub(crate) async fn holders(&self) -> anyhow::Result<Holders> {
         lost::holders(&self.admin, &self.unreadable).await
     }
 

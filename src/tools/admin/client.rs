@@ -16,10 +16,6 @@ use crate::env::task;
 use crate::host::config::find::{self, Cluster};
 use crate::host::config::node_dir::NodeDir;
 use crate::host::text::print;
-use crate::types::level::{
-    CONTAINERS_LEVEL, DESCRIPTION_LEVEL, DRIVE_LEVEL, ONCE_LEVEL, OUTLOOK_LEVEL, RETENTION_LEVEL,
-    SURVEY_LEVEL,
-};
 use crate::types::{DiskRoom, Incarnation, PlacementMap, ServerId, SignedTicket, VolumeId};
 use crate::wire::admin::{self, Request, Response};
 use crate::wire::events::Event;
@@ -115,29 +111,6 @@ impl Admin {
         self.monitors.incarnation()
     }
 
-    /// Returns the cluster's compatibility level. Requests of a higher level cannot be sent.
-    pub(crate) fn level(&self) -> u32 {
-        self.monitors.target().borrow().as_ref().map_or(0, |target| target.connection.level())
-    }
-
-    /// Connects to a cluster that has reached `level`. Otherwise the error names the members to
-    /// upgrade.
-    pub(crate) async fn connect_at(cluster: &Cluster, level: u32) -> anyhow::Result<Self> {
-        let admin = Self::connect(cluster).await?;
-        admin.require_level(level).await?;
-        Ok(admin)
-    }
-
-    pub(crate) async fn require_level(&self, level: u32) -> anyhow::Result<()> {
-        if self.level() < level {
-            let behind = self.status().await?.rise.map(|rise| rise.waits_for.join(", "));
-            let behind =
-                behind.filter(|who| !who.is_empty()).unwrap_or_else(|| "all machines".to_owned());
-            anyhow::bail!("this feature needs a newer okapifs; upgrade {behind} first");
-        }
-        Ok(())
-    }
-
     /// Sends an administrative query.
     pub(crate) async fn ask(&self, question: &Request) -> anyhow::Result<Response> {
         payload!(
@@ -151,14 +124,8 @@ impl Admin {
     pub(crate) async fn change(&self, request: Request) -> anyhow::Result<Response> {
         // Waits for a leader, so that a cluster without one gives a definite failure.
         self.placement().await?;
-        let answer = if self.level() >= ONCE_LEVEL {
-            self.repeat(&metadata::Request::AdminOnce { id: SystemRandom.u128(), request }).await
-        } else {
-            // Older monitors cannot recognize a repetition.
-            let request = metadata::Request::Admin(request);
-            self.monitors.ask_up_to(1, &request, ANSWER_TIMEOUT, ELECTION_TIMEOUT).await
-        };
-        match answer.context(OutcomeUnknown)? {
+        let request = metadata::Request::AdminOnce { id: SystemRandom.u128(), request };
+        match self.repeat(&request).await.context(OutcomeUnknown)? {
             metadata::Response::Admin(answer) => Ok(answer),
             metadata::Response::Refused(refusal) => Err(refusal.into()),
             _ => Err(unexpected()),
@@ -253,14 +220,10 @@ impl Admin {
         }
     }
 
-    /// Returns the fault tolerance that would remain without these servers; `None`
-    /// while the cluster's level is too low for this query.
-    pub(crate) async fn outlook(&self, names: &[String]) -> anyhow::Result<Option<admin::Outlook>> {
-        if self.level() < OUTLOOK_LEVEL {
-            return Ok(None);
-        }
+    /// Returns the fault tolerance that would remain without these servers.
+    pub(crate) async fn outlook(&self, names: &[String]) -> anyhow::Result<admin::Outlook> {
         let without = names.to_vec();
-        payload!(self.ask(&Request::Outlook { without }).await?, Response::Outlook).map(Some)
+        payload!(self.ask(&Request::Outlook { without }).await?, Response::Outlook)
     }
 
     /// Returns all volumes, sorted by path.
@@ -268,27 +231,18 @@ impl Admin {
         payload!(self.ask(&Request::Volumes).await?, Response::Volumes)
     }
 
-    /// Returns the servers' own descriptions; none while the cluster's level is too low for them.
+    /// Returns the servers' own descriptions.
     pub(crate) async fn descriptions(&self) -> anyhow::Result<Vec<(ServerId, Description)>> {
-        if self.level() < DESCRIPTION_LEVEL {
-            return Ok(Vec::new());
-        }
         payload!(self.ask(&Request::Descriptions).await?, Response::Descriptions)
     }
 
-    /// Returns the servers' drives; none while the cluster's level is too low for them.
+    /// Returns the servers' drives.
     pub(super) async fn drives(&self) -> anyhow::Result<Vec<(ServerId, Drive)>> {
-        if self.level() < DRIVE_LEVEL {
-            return Ok(Vec::new());
-        }
         payload!(self.ask(&Request::Drives).await?, Response::Drives)
     }
 
-    /// Returns the mirrors that this client may see; none while the cluster's level is too low.
+    /// Returns the mirrors that this client may see.
     pub(crate) async fn mirrors(&self) -> anyhow::Result<Vec<Mirror>> {
-        if self.level() < SURVEY_LEVEL {
-            return Ok(Vec::new());
-        }
         payload!(self.ask(&Request::Mirror(mirrors::Request::List)).await?, Response::Mirrors)
     }
 
@@ -297,20 +251,14 @@ impl Admin {
         payload!(self.ask_trust(trust::Request::Clients).await?, trust::Response::Clients)
     }
 
-    /// Returns the terms of tokens and clients; none while the cluster's level is too low.
+    /// Returns the terms of tokens and clients.
     pub(crate) async fn terms(&self) -> anyhow::Result<trust::AllTerms> {
-        if self.level() < CONTAINERS_LEVEL {
-            return Ok(trust::AllTerms::default());
-        }
         payload!(self.ask_trust(trust::Request::Terms).await?, trust::Response::Terms)
     }
 
-    /// Returns the protected volumes; `None` while the cluster's level is too low for protection.
-    pub(crate) async fn protections(&self) -> anyhow::Result<Option<Vec<retention::Protection>>> {
-        if self.level() < RETENTION_LEVEL {
-            return Ok(None);
-        }
-        payload!(self.ask(&Request::Protections).await?, Response::Protections).map(Some)
+    /// Returns the protected volumes.
+    pub(crate) async fn protections(&self) -> anyhow::Result<Vec<retention::Protection>> {
+        payload!(self.ask(&Request::Protections).await?, Response::Protections)
     }
 
     /// Returns the protection of one volume, if it has any.
@@ -318,7 +266,7 @@ impl Admin {
         &self,
         volume: VolumeId,
     ) -> anyhow::Result<Option<retention::Protection>> {
-        let all = self.protections().await?.unwrap_or_default();
+        let all = self.protections().await?;
         Ok(all.into_iter().find(|protection| protection.volume == volume))
     }
 
@@ -410,16 +358,7 @@ pub(crate) fn run<T>(
     cluster: &Cluster,
     work: impl AsyncFnOnce(&Admin) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    run_at(cluster, 0, work)
-}
-
-/// Like [`run`], for work that needs a cluster at `level` or above.
-pub(crate) fn run_at<T>(
-    cluster: &Cluster,
-    level: u32,
-    work: impl AsyncFnOnce(&Admin) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    block_on(async { work(&Admin::connect_at(cluster, level).await?).await })
+    block_on(async { work(&Admin::connect(cluster).await?).await })
 }
 
 /// Runs `work` on a single-threaded runtime, which is enough for a command that only sends requests

@@ -7,7 +7,6 @@ use anyhow::{Context, bail};
 use super::Admin;
 use super::fleet::Fleet;
 use super::forecast::{Forecast, Work};
-use crate::types::level::LASTING_DRAIN_LEVEL;
 use crate::types::{Health, ServerChanges, ServerDuty, ServerState, Width};
 use crate::wire::admin::{Request, SERVER_MAINTENANCE, ServerStatus, Status, reason_key};
 
@@ -36,9 +35,6 @@ pub(crate) async fn assign(
     refuse_if_needed(admin, name, names, changes).await?;
     let Fleet { status, reason_keys, .. } = Fleet::of(admin).await?;
     let servers = || status.servers.iter().filter(|it| names.contains(&it.name));
-    if admin.level() < LASTING_DRAIN_LEVEL {
-        servers().try_for_each(|server| refuse_second_duty(server, duty))?;
-    }
     let draining =
         |name: &str| servers().find(|it| it.name == name && it.duty == ServerDuty::Drain);
     let has_both_duties = |name: &str| {
@@ -65,21 +61,6 @@ pub(crate) async fn assign(
     }
     let warning = (!warnings.is_empty()).then(|| warnings.join("\n"));
     Ok(Assigned { sentences: names.iter().map(sentence).collect(), notes, warning })
-}
-
-/// Below level 6, the monitors store only one duty. A second one would cancel a drain, or make the
-/// safety checks count on a server that may stop at any moment.
-fn refuse_second_duty(server: &ServerStatus, duty: ServerDuty) -> anyhow::Result<()> {
-    let name = &server.name;
-    match (server.duty, duty) {
-        (ServerDuty::Drain, ServerDuty::Maintenance) => bail!(
-            "{name} is being drained, and cannot also be in maintenance until the whole cluster is upgraded: run `okapifs server drain {name} --undo` first, and drain it again after the maintenance"
-        ),
-        (ServerDuty::Maintenance, ServerDuty::Drain) if server.state == ServerState::Up => bail!(
-            "{name} is in maintenance, and cannot also be drained until the whole cluster is upgraded: run `okapifs server maintenance {name} --end` first"
-        ),
-        _ => Ok(()),
-    }
 }
 
 /// Returns true if a draining server is also in maintenance. For other servers, use their duty.

@@ -7,11 +7,9 @@ use anyhow::Context;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::client::unless_forbidden;
 use super::{Admin, payload, summary, tables};
 use crate::env::system::node;
 use crate::host::text::print;
-use crate::types::level::MACHINES_LEVEL;
 use crate::types::timing::SUSPECT_TIMEOUT;
 use crate::types::{DiskRoom, Health, MonitorRole, ServerId, ServerState};
 use crate::wire::admin::{
@@ -50,9 +48,6 @@ pub(crate) struct Fleet {
     pub(super) registry: Registry,
     /// The ID of the machine that runs this command.
     pub(crate) own_id: String,
-    /// Whether a machine may have lost its servers while the monitors could not record their
-    /// labels.
-    pub(super) may_lack_labels: bool,
 }
 
 impl Fleet {
@@ -66,14 +61,11 @@ impl Fleet {
     }
 
     pub(crate) async fn of(admin: &Admin) -> anyhow::Result<Self> {
-        if admin.level() < MACHINES_LEVEL {
-            return Self::without_records(admin).await;
-        }
         let request = Request::Overview { node: node().context("this machine has no id")?.id };
         let Overview { status, reason_keys, registry } =
             *payload!(admin.ask(&request).await?, Response::Overview)?;
         let own_id = admin.client_name().to_owned();
-        Ok(Self { status, reason_keys, registry, own_id, may_lack_labels: false })
+        Ok(Self { status, reason_keys, registry, own_id })
     }
 
     /// Like [`Self::of`], for commands that choose between live and dead members. A new leader shows
@@ -94,25 +86,6 @@ impl Fleet {
             }
             sleep(POLL_INTERVAL).await;
         }
-    }
-
-    /// Builds the registry from the answers of monitors below level 5.
-    async fn without_records(admin: &Admin) -> anyhow::Result<Self> {
-        let (status, mut registry) = (admin.status().await?, Registry::default());
-        let mut may_lack_labels = false;
-        if answers_queries(&status) {
-            let descriptions = unless_forbidden(admin.descriptions().await)?;
-            registry.described.extend(descriptions.into_iter().map(|(id, it)| (id, it.client)));
-            for client in unless_forbidden(admin.clients().await)? {
-                let has_server = registry.described.values().flatten().any(|id| *id == client.name);
-                // A node's client is an administrator by default.
-                may_lack_labels |= client.policy.admin && !has_server;
-                registry.machines.entry(client.name).or_default().is_revoked = client.revoked;
-            }
-        }
-        let reason_keys = status.reasons.iter().map(|why| without_quantities(why)).collect();
-        let own_id = admin.client_name().to_owned();
-        Ok(Self { status, reason_keys, registry, own_id, may_lack_labels })
     }
 
     /// Returns all machines, including removed ones and clients that are switched off.
@@ -233,27 +206,4 @@ fn roles(machine: &Machine<'_>) -> Vec<&'static str> {
         ("mount", machine.mounts.len()),
     ];
     roles.into_iter().filter(|(_, count)| *count > 0).map(|(role, _)| role).collect()
-}
-
-/// Removes the counts, times and plurals from a reason. Names and addresses stay.
-fn without_quantities(reason: &str) -> String {
-    let is_quantity = |word: &str| {
-        word.starts_with(|c: char| c.is_ascii_digit()) && word.matches('.').count() < 3
-    };
-    let words = reason.split_whitespace().map(|word| word.trim_end_matches([',', ':', ';', 's']));
-    let is_grammar = |word: &str| ["i", "are", "second", "minute", "hour", "day"].contains(&word);
-    Vec::from_iter(words.filter(|word| !is_quantity(word) && !is_grammar(word))).join(" ")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn older_monitors_reasons_are_compared_without_their_quantities() {
-        let same = |one, other| without_quantities(one) == without_quantities(other);
-        assert!(same("1 of 1 stripe is at risk: 1 shard", "7 of 90 stripes are at risk: 9 shards"));
-        assert!(!same("server server-1 is down", "server server-2 is down"));
-        assert!(!same("machine 192.0.2.1 is down", "machine 192.0.2.2 is down"));
-    }
 }

@@ -51,8 +51,7 @@ impl LossReport {
         let losses = admin.losses(servers).await?;
         let unreadable = paths(admin, &losses.files_unreadable).await?;
         let at_risk = paths(admin, &losses.files_at_risk).await?;
-        let outlook = admin.outlook(servers).await?;
-        let monitors_beside = outlook.map(|outlook| outlook.monitors_beside).unwrap_or_default();
+        let monitors_beside = admin.outlook(servers).await?.monitors_beside;
         Ok(Self {
             losses,
             unreadable,

@@ -26,4 +26,4 @@ pub(crate) mod tokens;
 pub(crate) mod unequal;
 pub(crate) mod volumes;
 
-pub(crate) use client::{Admin, OutcomeUnknown, block_on, payload, run, run_at, unexpected};
+pub(crate) use client::{Admin, OutcomeUnknown, block_on, payload, run, unexpected};

@@ -29,7 +29,7 @@ impl Report {
         Ok(Self {
             unequal: Unequal::all(admin, &fleet.status).await?,
             fleet,
-            outlook: unless_forbidden(admin.outlook(&[]).await)?,
+            outlook: unless_forbidden(admin.outlook(&[]).await.map(Some))?,
             mirrors: admin.mirrors().await?,
             units: units(cluster).await,
         })

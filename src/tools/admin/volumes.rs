@@ -1,20 +1,17 @@
 //! The data for volume listings: each volume's settings and remaining capacity.
 
-use std::collections::BTreeMap;
-
 use serde_json::{Value, json};
 
 use super::{Admin, payload};
 use crate::host::text::{print, when};
 use crate::types::Sealing;
-use crate::types::level::CLAIMS_LEVEL;
 use crate::wire::admin::{VolumeOutlook, VolumeStatus, counted};
 use crate::wire::claims;
 use crate::wire::retention::{Protection, Weakening, time_left};
 
 pub(crate) struct Volume {
     pub(crate) status: VolumeStatus,
-    /// `None` below level 3.
+    /// `None` for a volume that was deleted between the two queries.
     pub(crate) outlook: Option<VolumeOutlook>,
     pub(crate) protection: Option<Protection>,
     /// The `NAMESPACE/NAME` of its claim in Kubernetes.
@@ -24,13 +21,10 @@ pub(crate) struct Volume {
 impl Volume {
     pub(crate) async fn all(admin: &Admin) -> anyhow::Result<Vec<Self>> {
         let volumes = admin.volumes().await?;
-        let outlooks = admin.outlook(&[]).await?.unwrap_or_default().volumes;
+        let outlooks = admin.outlook(&[]).await?.volumes;
         let of = |id| outlooks.iter().find(|outlook| outlook.id == id).cloned();
-        let protections = admin.protections().await?.unwrap_or_default();
-        let names = match admin.level() >= CLAIMS_LEVEL {
-            true => payload!(admin.claims(claims::Request::Names).await?, claims::Response::Names)?,
-            false => BTreeMap::new(),
-        };
+        let protections = admin.protections().await?;
+        let names = payload!(admin.claims(claims::Request::Names).await?, claims::Response::Names)?;
         let listed = |status: VolumeStatus| {
             let protection = protections.iter().find(|one| one.volume == status.id).cloned();
             Self {

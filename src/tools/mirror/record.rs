@@ -21,7 +21,6 @@ use crate::host::text::path::{quoted, unquoted};
 use crate::host::text::print;
 use crate::tools::admin::{self, Admin, payload};
 use crate::tools::survey::Tree;
-use crate::types::level::{MACHINES_LEVEL, SURVEY_LEVEL};
 use crate::wire::admin::{Request, Response};
 use crate::wire::metadata::Refusal;
 use crate::wire::mirrors::{self, Mirror, OF_ANOTHER_MACHINE, TEXT_BYTES_MAX};
@@ -49,9 +48,8 @@ impl<'a> Record<'a> {
         job: &'a Job<'a>,
         state: Option<&State>,
     ) -> anyhow::Result<Self> {
-        let (all, own) = admin::run_at(cluster, SURVEY_LEVEL, async |admin| {
-            Ok((admin.mirrors().await?, own(admin).await?))
-        })?;
+        let (all, own) =
+            admin::run(cluster, async |admin| Ok((admin.mirrors().await?, own(admin).await?)))?;
         let (host, id) = (host()?, state.map(|state| state.id));
         let (found, shown) = (find(&own, &job.destination, id), label(&job.destination));
         let is_expected = found.is_some() || all.iter().any(|it| it.is_at(&host, &shown));
@@ -99,7 +97,7 @@ impl<'a> Record<'a> {
         // The record must have the path that the schedule has.
         let path = if every_s.is_some() { destination } else { &self.path };
         let source = label(&public_part(source)?);
-        admin::run_at(self.cluster, SURVEY_LEVEL, async |admin| {
+        admin::run(self.cluster, async |admin| {
             let (own, host) = (own(admin).await?, host()?);
             let known = find(&own, path, None);
             // The monitors end the other disk's schedule only if the host name is unchanged.
@@ -125,11 +123,9 @@ impl<'a> Record<'a> {
     /// Records that a run has copied its whole snapshot, unless the mirror was forgotten meanwhile.
     pub(super) fn finish(&self, state: &State, trouble: Option<Trouble>) -> anyhow::Result<()> {
         let trouble = trouble.map(|it| it.to_string());
-        admin::run_at(self.cluster, SURVEY_LEVEL, async |admin| {
-            match with_id(admin, state.id).await? {
-                Some(own) => store(admin, Mirror { copied: state.copied, trouble, ..own }).await,
-                None => Ok(()),
-            }
+        admin::run(self.cluster, async |admin| match with_id(admin, state.id).await? {
+            Some(own) => store(admin, Mirror { copied: state.copied, trouble, ..own }).await,
+            None => Ok(()),
         })
     }
 }
@@ -137,7 +133,7 @@ impl<'a> Record<'a> {
 /// Adds the reason for a failed run to the record of its destination, if there is one.
 pub(super) fn failure(job: &Job<'_>, trouble: Trouble) -> anyhow::Result<()> {
     let id = peek(&job.destination).map(|state| state.id);
-    admin::run_at(&job.any_cluster()?, SURVEY_LEVEL, async |admin| {
+    admin::run(&job.any_cluster()?, async |admin| {
         let mut own = own(admin).await?;
         own.retain(|mirror| is_of(mirror, &job.source));
         let Some(known) = find(&own, &job.destination, id).cloned() else { return Ok(()) };
@@ -161,7 +157,7 @@ pub(crate) async fn is_recorded(
 
 /// Returns the destinations of this machine's other mirrors, if the monitors answer.
 pub(super) fn neighbours(job: &Job<'_>) -> Vec<PathBuf> {
-    let own = job.any_cluster().and_then(|it| admin::run_at(&it, SURVEY_LEVEL, own));
+    let own = job.any_cluster().and_then(|it| admin::run(&it, own));
     let own = own.inspect_err(|error| log::debug!("other mirrors are unknown: {error:#}"));
     let paths = own.into_iter().flatten().filter_map(|mirror| unquoted(&mirror.destination));
     paths.filter(|path| *path != job.destination).collect()
@@ -170,7 +166,7 @@ pub(super) fn neighbours(job: &Job<'_>) -> Vec<PathBuf> {
 /// Records that the mirror at a destination of this machine has no schedule, and is never overdue.
 /// Returns its earlier record.
 pub(crate) fn unschedule(cluster: &Cluster, destination: &Path) -> anyhow::Result<Option<Mirror>> {
-    admin::run_at(cluster, SURVEY_LEVEL, async |admin| {
+    admin::run(cluster, async |admin| {
         let own = own(admin).await?;
         // The disk may hang, so its ID is read only if the path is unknown.
         let known = find(&own, destination, None)
@@ -185,7 +181,7 @@ pub(crate) fn unschedule(cluster: &Cluster, destination: &Path) -> anyhow::Resul
 /// Removes the record of a mirror, which releases its base. Returns the record, and whether it
 /// belongs to this machine.
 pub(crate) fn forget(cluster: &Cluster, id: u32) -> anyhow::Result<(Mirror, bool)> {
-    admin::run_at(cluster, SURVEY_LEVEL, async |admin| {
+    admin::run(cluster, async |admin| {
         let mirror = with_id(admin, id)
             .await?
             .with_context(|| format!("there is no mirror {id:08x}: `okapifs status` lists them"))?;
@@ -206,12 +202,8 @@ fn find<'a>(own: &'a [Mirror], destination: &Path, id: Option<u32>) -> Option<&'
         .max_by_key(|it| (Some(it.id) == id, it.every_s, it.copied))
 }
 
-/// Returns this machine's records. Below level 5, only their host names tell.
+/// Returns this machine's records.
 async fn own(admin: &Admin) -> anyhow::Result<Vec<Mirror>> {
-    if admin.level() < MACHINES_LEVEL {
-        let host = host()?;
-        return Ok(admin.mirrors().await?.into_iter().filter(|it| it.host == host).collect());
-    }
     payload!(admin.ask(&Request::Mirror(mirrors::Request::ListOwn)).await?, Response::Mirrors)
 }
 

@@ -13,6 +13,7 @@ use crate::env::system::lock::{DirLock, LockError};
 use crate::env::system::recovery::{AskError, Contact, compare};
 use crate::env::system::{credentials, disk};
 use crate::env::task;
+use crate::monitor::migrations::Rule;
 use crate::monitor::namespace::records::{MonitorState, Origin, Recovery};
 use crate::monitor::namespace::{query, recovery};
 use crate::monitor::raft::Raft;
@@ -21,7 +22,6 @@ use crate::monitor::store::memory::MemoryStore;
 use crate::monitor::store::{Batch, Store, StoreError};
 use crate::server::backup::file;
 use crate::server::backup::reporter::Reporter;
-use crate::types::level::RECOVERY_LEVEL;
 use crate::types::{OpSeq, Position, SignedNotice, Timestamp};
 use crate::wire::recovery::{Report, Request, Response, Roster, State};
 
@@ -40,7 +40,7 @@ pub(crate) struct Census {
     pub(super) reports: Vec<Report>,
     /// The notices of all recoveries and attempts that are known.
     pub(super) notices: Vec<SignedNotice>,
-    /// Whether a state was left out because it is from below level 4.
+    /// Whether a state was left out because it lacks what a recovery needs.
     pub(super) has_outdated: bool,
     /// Every address at which a member may be.
     pub(super) addresses: BTreeSet<(Role, String)>,
@@ -85,7 +85,7 @@ impl Source {
         logged: Option<Position>,
     ) -> Result<Option<Self>, StoreError> {
         let roster = load(roster)?;
-        if query::level(&roster)? < RECOVERY_LEVEL {
+        if !query::follows(&roster, Rule::WholeBackups)? {
             return Ok(None);
         }
         let position = logged.map_or_else(|| offline::applied(&roster), Ok)?;

@@ -80,7 +80,7 @@ pub(crate) enum RecoverError {
     )]
     NoState,
     #[error(
-        "the states that were found are from before compatibility level 4, so they lack what a recovery needs: copy the files out with `okapifs rescue`"
+        "the states that were found come from a release that did not store what a recovery needs: copy the files out with `okapifs rescue`"
     )]
     TooOld,
     #[error(

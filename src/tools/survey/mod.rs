@@ -24,7 +24,6 @@ use crate::host::config::find::Cluster;
 use crate::host::text::path::quoted;
 use crate::host::text::print;
 use crate::tools::admin;
-use crate::types::level::SURVEY_LEVEL;
 use crate::types::{Ino, Timestamp, VolumeId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::mirrors::{self, STALLED, TEMPORARY};
@@ -97,9 +96,9 @@ impl Tree {
         match rustix::fs::fgetxattr(&self.dir, name, rustix::buffer::spare_capacity(&mut value)) {
             Ok(_) => Ok(decode(&value)?),
             Err(Errno::STALE) => Err(SnapshotGone.into()),
-            Err(Errno::NODATA | Errno::NOTSUP) => bail!(
-                "this needs level {SURVEY_LEVEL}, an upgraded mount, and root outside a container: see `okapifs status` and `okapifs upgrade`"
-            ),
+            Err(Errno::NODATA | Errno::NOTSUP) => {
+                bail!("this needs root outside a container: run the command on the host, with sudo")
+            }
             Err(errno) => Err(anyhow!(
                 "{} cannot be surveyed: {errno}; see `okapifs status`",
                 quoted(&self.path())
@@ -144,11 +143,7 @@ impl Tree {
 
     /// Returns false if the names in the top directory are certainly stored in plain text.
     pub(crate) fn may_encrypt_names(&self) -> anyhow::Result<bool> {
-        Ok(match self.dir.attribute("", "user.okapifs.encryption")? {
-            Some(encryption) => encryption == "names",
-            // A mount of version 0.2.0 does not tell.
-            None => self.volumes()?.iter().any(|it| it.id == self.volume && it.is_encrypted),
-        })
+        Ok(self.dir.attribute("", "user.okapifs.encryption")?.is_none_or(|it| it == "names"))
     }
 
     /// Returns the snapshots of one of its volumes, oldest first.
@@ -164,10 +159,10 @@ impl Tree {
 
     /// Creates a temporary snapshot of all its volumes, and warns of writes that it may lack.
     pub(crate) fn take_snapshot(&self, cluster: &Cluster, purpose: &str) -> anyhow::Result<Taken> {
-        // The number of digits matters: see `mirrors::needs_all_writes`.
+        // A leader of 0.4.0 takes a name with 16 digits for an older mirror's, and waits for it.
         let name = format!("{TEMPORARY}{purpose}-{:018x}", SystemRandom.u128() >> 56);
         let request = mirrors::Request::Snapshot { directory: self.top, name: name.clone() };
-        let answer = admin::run_at(cluster, SURVEY_LEVEL, async |it| {
+        let answer = admin::run(cluster, async |it| {
             admin::snapshots::request(it, Request::Mirror(request)).await
         })?;
         let Response::SnapshotCreated { absent_mounts } = answer else {

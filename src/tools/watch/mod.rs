@@ -17,7 +17,6 @@ use crate::env::system::beneath::Dir;
 use crate::host::text::path::quoted;
 use crate::host::text::print;
 use crate::tools::survey::Tree;
-use crate::types::level::ACTIVITY_LEVEL;
 use crate::types::{ClusterId, Ino};
 use crate::wire::feed::{ATTRIBUTE, Cursor, Polled};
 use crate::wire::survey::PAGE_BYTES_MAX;
@@ -64,7 +63,7 @@ impl Watcher {
                 decode(&value).context("the mount runs another release: run `okapifs upgrade`")?
             }
             Err(Errno::NODATA | Errno::NOTSUP) if self.position.is_none() => bail!(
-                "this needs level {ACTIVITY_LEVEL}, an upgraded mount, and root outside a container: see `okapifs status` and `okapifs upgrade`"
+                "this needs an OkapiFS mount, and root outside a container: run the command on the host, with sudo"
             ),
             Err(Errno::NODATA | Errno::NOTSUP | Errno::NOENT | Errno::NOTDIR) => bail!(gone()),
             Err(Errno::ACCESS) => {

@@ -88,12 +88,11 @@ impl Cluster {
         cluster
     }
 
-    /// Like [`Self::of_monitors`], but the cluster stays at this compatibility level, as if an
-    /// older release had created it.
-    pub(crate) fn held_at(level: u32, monitors: u32) -> Self {
+    /// Like [`Self::of_monitors`], but the cluster stays at the level of the previous release.
+    pub(crate) fn held_back(monitors: u32) -> Self {
         let origin = Origin {
             installed: Some(Path::new(OKAPIFS)),
-            held_at: Some(level),
+            held_at: Some(okapifs::types::Levels::OURS.oldest),
             ..Origin::default()
         };
         let cluster = Self::start(&[("monitors", monitors)], true, origin);

@@ -7,11 +7,12 @@ use std::ffi::CString;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use super::cluster::{Cluster, is_okapifs, pids_in, send};
+use super::cluster::{Cluster, is_okapifs, pids_in, send, success};
 use super::runner::skip;
 use super::wait_for;
 
@@ -61,6 +62,13 @@ impl Mount {
         let old = self.daemon();
         send(old, signal);
         wait_for("another process takes over", SOON, || (self.daemon() != old).then_some(()));
+    }
+
+    /// Limits the size of files, so that the daemon's successors cannot create a journal. Each
+    /// upgrade or crash then leads to a new mount.
+    pub(crate) fn forbid_journals(&self) {
+        let pid = self.daemon().to_string();
+        success(Command::new("prlimit").args(["--fsize=1073741824", "--pid", &pid]));
     }
 
     /// Upgrades the mount, and checks that the old daemon exits and the device number stays.

@@ -27,6 +27,7 @@ pub(crate) mod net;
 pub(crate) mod nodes;
 pub(crate) mod programs;
 pub(crate) mod record;
+pub(crate) mod releases;
 pub(crate) mod runner;
 mod schedule;
 pub(crate) mod shadow;

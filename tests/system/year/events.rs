@@ -13,8 +13,8 @@ use crate::common::daemons::kill_all;
 use crate::common::disks::{remount, shut_down, unmount};
 use crate::common::mounts::shell;
 use crate::common::nodes::SLOW;
+use crate::common::releases::LEVEL;
 use crate::common::wait_until;
-use crate::released::LEVEL;
 
 pub(super) const TROUBLES: [fn(&mut Site); 5] =
     [replace_a_dead_disk, block_a_port, suspend_a_mount, reboot_a_machine, cut_the_power];

@@ -1,5 +1,5 @@
-//! A year of a small cluster in one test: an upgrade from 0.3.0, five kinds of trouble while it is
-//! 80 % full, and finally full disks.
+//! A year of a small cluster in one test: an upgrade from the previous release, five kinds of trouble
+//! while it is 80 % full, and finally full disks.
 //!
 //! The [`site`] has four machines with unequal disks. Its [`programs`] and a scheduled mirror run
 //! all the time. In each of the [`events`], the operator runs only commands that `okapifs status` or
@@ -14,9 +14,9 @@ use std::time::Instant;
 
 use self::site::Site;
 use crate::common::record;
+use crate::common::releases::previous_program;
 use crate::common::runner::{seeds, tests};
 use crate::common::tools::need;
-use crate::released::released_program;
 
 tests![a_year_of_trouble_loses_nothing];
 
@@ -25,7 +25,7 @@ const SEEDS: &str = "OKAPIFS_YEAR_SEEDS";
 
 fn a_year_of_trouble_loses_nothing() {
     need(&["sqlite3", "xfs_io"]);
-    let release = released_program("c3197f61");
+    let release = previous_program();
     let mut failed = Vec::new();
     for seed in seeds(SEEDS, 5) {
         let (name, since) = (format!("year::{seed}"), Instant::now());

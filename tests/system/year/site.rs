@@ -72,7 +72,9 @@ impl Site {
         ]);
         let films = Album::create(&mnt, "films", 30 << 20, usize::MAX);
         let site = Self { random, programs, films, disks, machines, seed, began: Instant::now() };
-        site.announce(&format!("0.3.0 runs, with SQLite's journal mode {journal_mode}"));
+        site.announce(&format!(
+            "the previous release runs, with SQLite's journal mode {journal_mode}"
+        ));
         site.mirror(&["--every", "20s"]);
         site.check_programs();
         site

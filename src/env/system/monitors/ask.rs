@@ -37,17 +37,6 @@ impl MonitorLinks {
         attempt: Duration,
         timeout: Duration,
     ) -> Result<Response, AskError> {
-        self.ask_up_to(usize::MAX, request, attempt, timeout).await
-    }
-
-    /// [`Self::ask`], but the request is sent at most `sends` times.
-    pub(crate) async fn ask_up_to(
-        &self,
-        mut sends: usize,
-        request: &Request,
-        attempt: Duration,
-        timeout: Duration,
-    ) -> Result<Response, AskError> {
         let (header, deadline) = (encode(request), Instant::now() + timeout);
         let (mut targets, mut pause) = (self.target(), Pause::for_election());
         loop {
@@ -55,7 +44,6 @@ impl MonitorLinks {
                 self.connected(deadline.saturating_duration_since(Instant::now())).await?;
                 continue;
             };
-            sends = sends.checked_sub(1).ok_or(AskError::Silent)?;
             let answer = tokio::select! {
                 biased;
                 () = left(&mut targets, &target) => continue,

@@ -55,27 +55,6 @@ async fn a_leader_that_hangs_is_left_as_soon_as_another_is_announced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_may_be_sent_only_once_does_not_go_to_the_next_leader() {
-    let cluster = FakeCluster::new(1);
-    let mut hung = cluster.monitor(Mode::Hangs);
-    let mut next = cluster.monitor(Mode::Answers);
-    hung.announce(1, &hung.address);
-    next.announce(1, &hung.address);
-    let links = links(&cluster, &[&hung, &next]);
-    let at_hung = |target: &Option<Target>| {
-        target.as_ref().is_some_and(|target| target.address == hung.address && target.term == 1)
-    };
-    links.target().wait_for(at_hung).await.unwrap();
-    let election = async {
-        assert_eq!(hung.asked.recv().await, Some(QUESTION));
-        next.announce(2, &next.address);
-    };
-    let (answer, ()) = tokio::join!(links.ask_up_to(1, &QUESTION, LONG, LONG), election);
-    answer.unwrap_err();
-    next.asked.try_recv().unwrap_err();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_is_not_resent_if_its_monitor_turns_out_to_be_the_leader() {
     let cluster = FakeCluster::new(1);
     let mut leader = cluster.monitor(Mode::Hangs);

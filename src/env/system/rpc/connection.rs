@@ -65,7 +65,7 @@ impl Connection {
     ) -> Result<(Self, mpsc::UnboundedReceiver<Vec<u8>>), ConnectError> {
         let target = Target { address, expect, cluster: credentials.identity().cluster };
         let stepped = clock_step::stepped(credentials.clone());
-        let greeted = greet(target, credentials, incarnation);
+        let greeted = greet(target, credentials, (Levels::OURS, incarnation));
         let (connection, notices) = Self::open_within(timeout, address, greeted).await?;
         if credentials.identity().role != Role::Client {
             let link = Arc::clone(&connection.0.link);
@@ -94,6 +94,20 @@ impl Connection {
         }
         let reason = "our certificate has expired or is not valid yet".to_owned();
         Err(ConnectError::CertificateOutOfDate { address: address.to_owned(), reason })
+    }
+
+    /// Offers only these levels in a handshake, and hangs up. Returns the level that the peer has
+    /// accepted. Otherwise [`ConnectError::OtherLevels`] tells the peer's levels.
+    pub(crate) async fn greet(
+        address: &str,
+        credentials: &Credentials,
+        expect: Role,
+        levels: Levels,
+        timeout: Duration,
+    ) -> Result<u32, ConnectError> {
+        let target = Target { address, expect, cluster: credentials.identity().cluster };
+        let greeted = greet(target, credentials, (levels, Incarnation::default()));
+        Ok(Self::open_within(timeout, address, greeted).await?.0.level())
     }
 
     /// Connects to a monitor without a certificate, in order to join its cluster.
@@ -248,13 +262,13 @@ impl Drop for Inner {
 async fn greet(
     target: Target<'_>,
     credentials: &Credentials,
-    incarnation: Incarnation,
+    (levels, incarnation): (Levels, Incarnation),
 ) -> Result<(Stream, Agreed, SocketAddr), ConnectError> {
     let connector = &TlsConnector::from(credentials.client_config());
     greet_first(target, |address| async move {
         let failed = |error| target.failed(&error);
         let name = target.expect.server_name(target.cluster);
-        let hello = || hello(target.cluster, incarnation, credentials.now());
+        let hello = || Hello { levels, ..hello(target.cluster, incarnation, credentials.now()) };
         let peer_of = |session: &rustls::ClientConnection| {
             Peer::of_certificates(session.peer_certificates(), credentials.now()).ok()
         };

@@ -24,7 +24,6 @@ impl Service for Echo {
 
 /// Binds `address`, and returns the bound address and a future that serves it. Every reply has this
 /// header.
-#[doc(hidden)]
 pub fn serve_echo(
     address: &str,
     credentials: Credentials,

@@ -22,8 +22,8 @@ use super::inodes::At;
 use super::records::Courtesy;
 use super::txn::{Txn, exists, get};
 use super::{keys, level, locks};
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::COURTESY_LEVEL;
 use crate::types::{Ino, LockMode, LockRequest, LockTable, SessionId};
 
 /// Records a program's lock or unlock. `before` has the file's locks without that change.
@@ -149,11 +149,11 @@ fn stored(read: &dyn Read, ino: Ino) -> Result<CourtesyTable, StoreError> {
     Ok(get(read, &keys::courtesy(ino))?.map(|record| record.table).unwrap_or_default())
 }
 
-/// Writes a record, if the cluster's level has such records.
+/// Writes a record, or deletes it if it is empty.
 fn store(txn: &mut Txn<'_>, ino: Ino, mut table: CourtesyTable) -> Result<(), StoreError> {
     let key = keys::courtesy(ino);
     table.prune();
-    if !table.0.is_empty() && level::level(txn)? >= COURTESY_LEVEL {
+    if !table.0.is_empty() && level::follows(txn, Rule::Courtesy)? {
         txn.put(&key, &Courtesy { table });
     } else if exists(txn, &key)? {
         txn.delete(&key);

@@ -30,6 +30,7 @@ use super::gates;
 pub use super::inodes::path;
 use super::inodes::{directory, entry, live, named};
 use super::keys;
+pub(crate) use super::level::follows;
 pub use super::level::{level, programs};
 use super::locks;
 use super::records::Snapshot;

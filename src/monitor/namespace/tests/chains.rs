@@ -21,7 +21,6 @@ impl World {
 
 fn with_a_file() -> (World, Ino) {
     let mut world = World::new(1);
-    world.act(Action::RaiseFeatureLevel(5));
     let ino = world.file(0, "f");
     (world, ino)
 }

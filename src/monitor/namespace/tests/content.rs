@@ -91,7 +91,7 @@ fn truncate_cuts_to_the_byte_and_growing_makes_a_hole() {
 }
 
 /// Creates a file with an extent in every other block, and up to 1,000 pieces per stripe.
-fn fragmented(world: &mut World, name: &str, extents: u64) -> Ino {
+pub(super) fn fragmented(world: &mut World, name: &str, extents: u64) -> Ino {
     let file = world.file(0, name);
     let mut done = 0;
     while done < extents {
@@ -121,9 +121,7 @@ fn a_long_truncate_goes_in_consistent_steps() {
 
 #[test]
 fn a_truncation_that_its_session_leaves_unfinished_fails() {
-    use crate::types::{Levels, Slot, SlotSeq};
     let mut world = World::new(1);
-    world.act(Action::RaiseFeatureLevel(Levels::OURS.newest));
     let file = fragmented(&mut world, "f", 2_500);
     assert_eq!(world.propose(0, truncate(file, 0), &[]), Outcome::Partly);
     let (session, seq) = (world.clients[0].session, SlotSeq(world.clients[0].seq + 1));

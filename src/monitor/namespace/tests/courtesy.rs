@@ -7,13 +7,16 @@ use super::locks::request;
 use super::model::Random;
 use super::*;
 use crate::types::LockMode::{Exclusive, Shared};
-use crate::types::level::COURTESY_LEVEL;
 
 impl World {
     /// Creates a cluster with three different mounts and the file `f`.
-    fn with_mounts(level: u32) -> (Self, Ino) {
-        let mut world = Self::new(0);
-        world.act(Action::RaiseFeatureLevel(level));
+    fn with_mounts() -> (Self, Ino) {
+        Self::with_mounts_of(Program::this())
+    }
+
+    fn with_mounts_of(program: Program) -> (Self, Ino) {
+        let mut world = Self::of(program, 0);
+        world.program = Program::this();
         world.clients = (0..3).map(|mount| world.open_mount("mount", &mount.to_string())).collect();
         let ino = world.file(0, "f");
         world.op(0, Op::Release { ino }).unwrap();
@@ -67,7 +70,7 @@ fn byte(ino: Ino, at: u64) -> LockRequest {
 #[test]
 fn exactly_the_locks_without_a_later_conflict_are_intact() {
     for seed in 0..12 {
-        let (mut random, (mut world, ino)) = (Random(seed), World::with_mounts(COURTESY_LEVEL));
+        let (mut random, (mut world, ino)) = (Random(seed), World::with_mounts());
         let mut history = BTreeMap::<_, Vec<(usize, LockMode)>>::new();
         let mut is_away = [false; 3];
         for step in 0..250 {
@@ -112,7 +115,7 @@ fn exactly_the_locks_without_a_later_conflict_are_intact() {
 
 #[test]
 fn reclaiming_replaces_the_locks_and_survives_further_outages() {
-    let (mut world, ino) = World::with_mounts(COURTESY_LEVEL);
+    let (mut world, ino) = World::with_mounts();
     let [held, released, never] = [1, 3, 5].map(|at| byte(ino, at));
     world.lock(0, held).unwrap();
     world.lock_briefly(0, released);
@@ -136,7 +139,7 @@ fn reclaiming_replaces_the_locks_and_survives_further_outages() {
 
 #[test]
 fn locks_are_reclaimed_from_a_session_that_is_still_closing() {
-    let (mut world, delegated) = World::with_mounts(COURTESY_LEVEL);
+    let (mut world, delegated) = World::with_mounts();
     world.op(0, Op::HoldLocks { ino: delegated }).unwrap();
     let locks = Vec::from_iter((0..260).map(|n| byte(world.file(0, &n.to_string()), 1)));
     locks.iter().for_each(|lock| world.lock(0, *lock).unwrap());
@@ -156,7 +159,7 @@ fn locks_are_reclaimed_from_a_session_that_is_still_closing() {
 
 #[test]
 fn only_the_same_mount_reclaims_and_only_in_the_same_incarnation() {
-    let (mut world, ino) = World::with_mounts(COURTESY_LEVEL);
+    let (mut world, ino) = World::with_mounts();
     let lock = byte(ino, 1);
     world.lock(0, lock).unwrap();
     world.clients[2] = world.open_mount("mount", "0");
@@ -175,19 +178,8 @@ fn only_the_same_mount_reclaims_and_only_in_the_same_incarnation() {
 }
 
 #[test]
-fn a_lock_that_ended_at_an_earlier_level_is_taken() {
-    let (mut world, ino) = World::with_mounts(COURTESY_LEVEL - 1);
-    world.lock(0, byte(ino, 1)).unwrap();
-    world.lock_briefly(0, byte(ino, 3));
-    assert_eq!(courtesy::count(&world.store), 0);
-    world.act(Action::RaiseFeatureLevel(COURTESY_LEVEL));
-    world.cut_off(0);
-    assert_eq!(world.reclaim(0, ino, &[byte(ino, 1), byte(ino, 3)]), [1]);
-}
-
-#[test]
 fn a_delegation_counts_as_all_locks() {
-    let (mut world, ino) = World::with_mounts(COURTESY_LEVEL);
+    let (mut world, ino) = World::with_mounts();
     let flock = LockRequest { kind: LockKind::Flock, range: LockRange::WHOLE, ..byte(ino, 0) };
     let locks = [byte(ino, 7), flock];
     for mount in 0..3 {
@@ -206,7 +198,7 @@ fn a_delegation_counts_as_all_locks() {
 fn removing_a_lock_file_takes_the_locks_of_other_mounts() {
     for case in 0..8 {
         let [is_evicted, is_open, is_delegated] = [1, 2, 4].map(|bit| case & bit != 0);
-        let (mut world, ino) = World::with_mounts(COURTESY_LEVEL);
+        let (mut world, ino) = World::with_mounts();
         world.lock(0, byte(ino, 1)).unwrap();
         if is_delegated {
             world.op(0, Op::HoldLocks { ino }).unwrap();
@@ -225,7 +217,7 @@ fn removing_a_lock_file_takes_the_locks_of_other_mounts() {
 #[test]
 fn a_removal_before_the_outage_takes_no_shared_lock_and_an_old_one_takes_none() {
     for mode in [Shared, Exclusive] {
-        let (mut world, ino) = World::with_mounts(COURTESY_LEVEL);
+        let (mut world, ino) = World::with_mounts();
         let (lock, holder) = (LockRequest { mode: Some(mode), ..byte(ino, 1) }, world.session(0));
         world.lock(0, lock).unwrap();
         world.propose(1, unlink(Ino::ROOT, "f"), &[holder]);
@@ -239,7 +231,7 @@ fn a_removal_before_the_outage_takes_no_shared_lock_and_an_old_one_takes_none() 
 
 #[test]
 fn a_lock_on_a_file_that_its_own_mount_removed_lasts_until_it_is_released() {
-    let (mut world, ino) = World::with_mounts(COURTESY_LEVEL);
+    let (mut world, ino) = World::with_mounts();
     let lock = byte(ino, 1);
     world.lock(0, lock).unwrap();
     world.op(0, unlink(Ino::ROOT, "f")).unwrap();
@@ -256,7 +248,7 @@ fn a_lock_on_a_file_that_its_own_mount_removed_lasts_until_it_is_released() {
 
 #[test]
 fn an_entry_that_changes_after_the_search_is_kept() {
-    let (mut world, ino) = World::with_mounts(COURTESY_LEVEL);
+    let (mut world, ino) = World::with_mounts();
     world.lock_briefly(0, byte(ino, 1));
     world.lock(0, byte(ino, 3)).unwrap();
     let Expired { entries, as_of, .. } = courtesy::expired(&world.store, ino, |_, _| true).unwrap();
@@ -269,7 +261,7 @@ fn an_entry_that_changes_after_the_search_is_kept() {
 #[test]
 fn many_brief_locks_leave_a_small_record() {
     for is_alone in [true, false] {
-        let (mut world, ino) = World::with_mounts(COURTESY_LEVEL);
+        let (mut world, ino) = World::with_mounts();
         world.op(2, Op::HoldLocks { ino }).unwrap();
         world.cut_off(2);
         world.lock(1, byte(ino, 0)).unwrap();
@@ -289,7 +281,7 @@ fn many_brief_locks_leave_a_small_record() {
 
 #[test]
 fn reclaiming_may_exceed_the_limit_on_locks_but_refuses_nonsense() {
-    let (mut world, ino) = World::with_mounts(COURTESY_LEVEL);
+    let (mut world, ino) = World::with_mounts();
     world.op(0, Op::HoldLocks { ino }).unwrap();
     world.cut_off(0);
     let many = Vec::from_iter((0..limits::LOCKS_MAX as u64 + 256).map(|n| byte(ino, 2 * n)));
@@ -301,4 +293,15 @@ fn reclaiming_may_exceed_the_limit_on_locks_but_refuses_nonsense() {
     for locks in [many.repeat(2), vec![unlock], vec![backwards], vec![byte(Ino::ROOT, 1)]] {
         assert_eq!(world.op(0, Op::Reclaim { ino, locks }), Err(Errno::Invalid));
     }
+}
+
+#[test]
+fn a_lock_that_ended_before_a_migration_is_taken() {
+    let (mut world, ino) = World::with_mounts_of(before(Rule::Courtesy));
+    world.lock(0, byte(ino, 1)).unwrap();
+    world.lock_briefly(0, byte(ino, 3));
+    assert_eq!(courtesy::count(&world.store), 0);
+    world.migrate();
+    world.cut_off(0);
+    assert_eq!(world.reclaim(0, ino, &[byte(ino, 1), byte(ino, 3)]), [1]);
 }

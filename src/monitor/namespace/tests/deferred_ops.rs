@@ -6,7 +6,7 @@ use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp, Named};
 const TIME: Timestamp = Timestamp { seconds: 5_000, nanos: 7 };
 
 impl World {
-    fn new_inode(&mut self, parent: Ino, name: &str, kind: FileKind) -> Create {
+    pub(super) fn new_inode(&mut self, parent: Ino, name: &str, kind: FileKind) -> Create {
         let Op::Create(new) = create(parent, name, self.inode_number(0), kind) else { panic!() };
         Create { open: true, ..new }
     }
@@ -15,7 +15,6 @@ impl World {
 /// Returns a world with two clients, the first of which has the delegation of the directory `d`.
 fn with_delegation() -> (World, Ino) {
     let mut world = World::new(2);
-    world.act(Action::RaiseFeatureLevel(3));
     let mkdir = world.new_inode(Ino::ROOT, "d", FileKind::Directory);
     let Ok(Reply::HeldDirectory(dir)) = world.op(0, Op::Create(mkdir)) else {
         panic!("not delegated")
@@ -54,17 +53,6 @@ fn only_the_holder_changes_a_delegated_directory() {
 }
 
 #[test]
-fn nothing_is_delegated_where_files_are_counted() {
-    let (mut world, _) = with_delegation();
-    let changes = VolumeChanges { files_max: Some(Limit::AtMost(100)), ..VolumeChanges::default() };
-    assert_eq!(world.act(Action::SetVolume { directory: Ino::ROOT, changes }), Outcome::Done);
-    let mkdir = world.new_inode(Ino::ROOT, "e", FileKind::Directory);
-    let made = attr(world.op(0, Op::Create(mkdir)));
-    assert_eq!(grants::holder(&world.store, made.ino).unwrap(), None);
-    assert_eq!(world.op(0, Op::Hold { dir: made.ino }), Err(Errno::Busy));
-}
-
-#[test]
 fn numbers_of_an_evicted_session_stay_as_long_as_its_replies() {
     let (mut world, dir) = with_delegation();
     let [early, late] = ["early", "late"].map(|name| {
@@ -83,21 +71,10 @@ fn numbers_of_an_evicted_session_stay_as_long_as_its_replies() {
     world.verify();
 }
 
-#[test]
-fn below_their_level_a_held_file_is_refused_for_a_directory_as_ever() {
-    let mut world = World::new(2);
-    let file = world.file(0, "f");
-    let rmdir = Op::Rmdir { parent: Ino::ROOT, name: b"f".to_vec() };
-    for op in [rmdir, unlink(file, "below")] {
-        assert_eq!(world.op(1, op), Err(Errno::NotDirectory));
-    }
-}
-
 /// Returns a world in which the first client has the delegation of a directory that the second
 /// created and filled.
 fn with_old_directory(names: &[&str]) -> (World, Vec<Named>) {
     let mut world = World::new(2);
-    world.act(Action::RaiseFeatureLevel(3));
     let parent = world.create(1, Ino::ROOT, "d", FileKind::Directory);
     let make = |name: &&str| {
         let ino = world.create(1, parent, name, FileKind::Regular);
@@ -192,8 +169,12 @@ fn a_step_that_is_done_again_harms_nothing_of_others() {
     let other = world.session(1);
     assert_eq!(world.propose(0, of_open, &[other]), Outcome::Mutated(Err(Errno::Busy)));
     assert_eq!(world.op(0, Op::Redo(renaming(blocked, "replaced"))), Err(Errno::Exists));
-    for op in [of_replaced, of_old, Op::Redo(renaming(free, "new"))] {
-        assert_eq!([(); 2].map(|()| world.op(0, op.clone())), [Ok(Reply::Done), Ok(Reply::Done)]);
+    assert_eq!(world.op(0, of_replaced), Err(Errno::NotFound));
+    for op in [of_old, Op::Redo(renaming(free, "new"))] {
+        assert_eq!(
+            [(); 2].map(|()| world.op(0, op.clone())),
+            [Ok(Reply::Done), Err(Errno::NotFound)]
+        );
     }
     let is_there =
         |name: &str| world.ask(&Query::Lookup { parent: dir, name: name.into() }).is_ok();
@@ -207,7 +188,6 @@ fn a_step_that_is_done_again_harms_nothing_of_others() {
 fn a_replay_loses_if_another_session_has_made_the_same_change() {
     let (mut world, files) = with_old_directory(&["claimed", "removed"]);
     let [claimed, removed] = &files[..] else { panic!() };
-    world.act(Action::RaiseFeatureLevel(4));
     let ops = [renaming(claimed, "claimed.taken"), removing(&world, removed, None)];
     let session = world.session(0);
     assert_eq!(world.act(Action::CloseSession { session, evicted: true }), Outcome::Done);
@@ -222,7 +202,6 @@ fn a_replay_loses_if_another_session_has_made_the_same_change() {
 #[test]
 fn reserved_inodes_count_against_the_file_quota_until_they_are_used_or_returned() {
     let (mut world, dir) = with_delegation();
-    world.act(Action::RaiseFeatureLevel(5));
     let changes = VolumeChanges { files_max: Some(Limit::AtMost(66)), ..VolumeChanges::default() };
     world.act(Action::SetVolume { directory: Ino::ROOT, changes });
     assert_eq!(world.op(0, Op::ReserveInodes { dir }), Ok(Reply::InodesReserved(4)));
@@ -246,7 +225,6 @@ fn reserved_inodes_count_against_the_file_quota_until_they_are_used_or_returned(
 #[test]
 fn leaving_the_last_name_of_a_file_in_a_delegated_directory_recalls_it() {
     let (mut world, dir) = with_delegation();
-    world.act(Action::RaiseFeatureLevel(5));
     let ino = world.create(0, Ino::ROOT, "f", FileKind::Fifo);
     world.op(0, Op::Link { ino, parent: dir, name: b"link".to_vec() }).unwrap();
     assert_eq!(world.propose(1, unlink(Ino::ROOT, "f"), &[]), Outcome::Held(vec![dir]));

@@ -83,7 +83,6 @@ fn names_are_of_the_kind_that_their_volume_has() {
 #[test]
 fn the_master_key_is_replaced_only_when_no_file_depends_on_it() {
     let mut world = with_key();
-    world.act(Action::RaiseFeatureLevel(5));
     let set = |world: &mut World, fingerprint, is_saved| {
         world.act(Action::SetMasterKey { fingerprint, is_saved }) == Outcome::Done
     };
@@ -96,13 +95,8 @@ fn the_master_key_is_replaced_only_when_no_file_depends_on_it() {
 
     let mut world = with_key();
     world.act(Action::Encrypt(VolumeId::ROOT));
-    world.act(Action::RaiseFeatureLevel(5));
     let (before, _) = world.newest_and_old();
     assert!(set(&mut world, 2, false) && world.newest_and_old().0 > before);
     world.file(0, "f");
     assert!(!set(&mut world, 3, false));
-
-    let mut released = World::of(Program::this().held_at(4), 1);
-    released.act(Action::RaiseFeatureLevel(4));
-    assert!(set(&mut released, 1, false) && !set(&mut released, 2, false));
 }

@@ -299,14 +299,6 @@ fn a_volume_with_a_history_gets_a_snapshot_before_a_change() {
     let last = snapshots(&world).pop().unwrap();
     assert!(last.name.starts_with("1970-01-01_") && last.name.ends_with('Z'), "{}", last.name);
     assert_eq!(world.tree(Some(last.id), &contents), before);
-
-    // A named snapshot already has the state before the change, so no automatic one is made.
-    let asked_for = world.snapshot(Ino::ROOT, "asked-for");
-    world.idle_s += 20;
-    let count = snapshots(&world).len();
-    world.directory(Ino::ROOT, "new");
-    assert_eq!(snapshots(&world).len(), count);
-    assert_eq!(snapshots(&world).pop().unwrap().id, asked_for);
     world.verify();
 }
 
@@ -510,15 +502,15 @@ fn a_live_extent_is_not_relocated_as_snapshot_data() {
 /// checks that each snapshot keeps its contents. Returns the number of moved pieces that existed
 /// only in snapshots.
 fn run(seed: u64) -> usize {
-    let mut run = Run::new(Program::this(), seed);
-    // Some runs reach level 4 and start counting snapshot space halfway, as after an upgrade.
-    let raised_at = if seed % 5 == 4 { STEPS / 2 } else { 0 };
+    // Some runs start counting snapshot space halfway, as after a migration.
+    let is_old = seed % 5 == 4;
+    let mut run = Run::new(if is_old { before(Rule::Holdings) } else { Program::this() }, seed);
     let mut contents = Contents::default();
     let mut standing: Vec<(String, SnapshotId, Tree)> = Vec::new();
     let mut random = seed;
     for step in 0..STEPS {
-        if step == raised_at {
-            assert_eq!(run.world.act(Action::RaiseFeatureLevel(4)), Outcome::Done);
+        if is_old && step == STEPS / 2 {
+            run.world.migrate();
         }
         let done = run.world.log.len();
         run.step();
@@ -578,7 +570,6 @@ fn snapshots_keep_their_contents_under_random_operations() {
 #[test]
 fn a_snapshot_keeps_a_file_that_one_batch_renames_and_removes() {
     let mut world = World::new(1);
-    world.act(Action::RaiseFeatureLevel(3));
     let ino = world.file(0, "old");
     // The file gets too many extended attributes to be freed at once.
     for number in 0..70 {

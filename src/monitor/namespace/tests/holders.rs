@@ -6,7 +6,7 @@ use super::*;
 
 impl World {
     /// Returns the files and snapshots that hold these stripes, and the number of requests.
-    fn holders_of(&self, stripes: &[StripeId]) -> (Vec<Ino>, Vec<String>, usize) {
+    pub(super) fn holders_of(&self, stripes: &[StripeId]) -> (Vec<Ino>, Vec<String>, usize) {
         let stripes = stripes.iter().copied().collect();
         let (mut files, mut names, mut requests) = (Vec::new(), BTreeSet::new(), 0);
         let mut cursor = Some((Ino(0), 0));
@@ -22,14 +22,8 @@ impl World {
 
 #[test]
 fn exactly_the_snapshots_that_keep_a_stripe_alive_are_listed() {
-    for (level, is_removed, is_older, expected) in [
-        (4, false, true, &["during"][..]),
-        (4, true, true, &["during"]),
-        (4, true, false, &["during"]),
-        (3, true, true, &["before", "during"]),
-    ] {
+    for (is_removed, is_older) in [(false, true), (true, true), (true, false)] {
         let mut world = World::new(1);
-        assert_eq!(world.act(Action::RaiseFeatureLevel(level)), Outcome::Done);
         let ino = world.file(0, "file");
         if is_older {
             world.snapshot(Ino::ROOT, "before");
@@ -48,11 +42,9 @@ fn exactly_the_snapshots_that_keep_a_stripe_alive_are_listed() {
         world.sweep();
         let (files, names, _) = world.holders_of(&[stripe]);
         assert!(files.is_empty());
-        assert_eq!(names, expected);
-        for name in names.iter().rev() {
-            assert!(world.live_stripes().contains(&stripe));
-            world.delete_snapshot(Ino::ROOT, name);
-        }
+        assert_eq!(names, ["during"]);
+        assert!(world.live_stripes().contains(&stripe));
+        world.delete_snapshot(Ino::ROOT, "during");
         assert!(!world.live_stripes().contains(&stripe));
     }
 }

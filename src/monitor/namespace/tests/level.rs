@@ -50,6 +50,16 @@ fn session(level: u32) -> Action {
     Action::OpenSession { owner: "c".to_owned(), client, nonce: 0 }
 }
 
+/// Returns a cluster that is still at the old level, although its servers support the new one.
+fn upgraded_servers() -> World {
+    let mut world = World::of(program(OLD), 0);
+    world.program = program(NEW);
+    for name in ["one", "two", "three"] {
+        world.register(name, name);
+    }
+    world
+}
+
 fn raised(world: &mut World) -> bool {
     let outcome = world.act(Action::RaiseFeatureLevel(NEW));
     let is_raised = query::level(&world.store).unwrap() == NEW;
@@ -59,7 +69,7 @@ fn raised(world: &mut World) -> bool {
 
 #[test]
 fn it_rises_when_the_last_of_all_roles_can() {
-    let mut world = World::new(0);
+    let mut world = upgraded_servers();
     assert_eq!(query::level(&world.store).unwrap(), OLD);
     world.act(monitor(OLD));
     world.act(server(OLD));
@@ -78,7 +88,7 @@ fn it_rises_when_the_last_of_all_roles_can() {
 
 #[test]
 fn a_member_below_the_clusters_level_is_refused_and_changes_nothing() {
-    let mut world = World::new(0);
+    let mut world = upgraded_servers();
     world.act(monitor(NEW));
     world.act(server(NEW));
     assert!(raised(&mut world));

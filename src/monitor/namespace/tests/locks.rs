@@ -220,7 +220,6 @@ fn locks_go_with_their_file() {
 #[test]
 fn delegated_locks_keep_other_sessions_waiting_until_they_are_returned() {
     let mut world = World::new(2);
-    world.act(Action::RaiseFeatureLevel(5));
     let ino = world.file(0, "f");
     let [first, second] = [1, 2].map(|at| request(ino, 1, (at, at), Some(LockMode::Exclusive)));
     world.lock(0, first).unwrap();

@@ -25,6 +25,7 @@ mod mirrors;
 mod model;
 mod monitors;
 mod moves;
+mod old_rules;
 mod protection;
 mod receipts;
 mod released;
@@ -42,6 +43,7 @@ use super::command::{Action, Command, Outcome};
 use super::command::{Applied, Removal};
 use super::grants;
 use super::query;
+use crate::monitor::migrations::Rule;
 use crate::monitor::store::{Pair, Read, Slice, Store, memory::MemoryStore};
 use crate::types::*;
 use crate::wire::metadata::*;
@@ -77,7 +79,7 @@ impl World {
         Self::of(Program::this(), clients)
     }
 
-    /// Like [`Self::new`], but all members run `program`.
+    /// Like [`Self::new`], but all members run `program`, and the cluster is at its level.
     fn of(program: Program, clients: usize) -> Self {
         let mut world = Self {
             program,
@@ -96,7 +98,14 @@ impl World {
             let client = world.open_session();
             world.clients.push(client);
         }
+        world.done(Action::RaiseFeatureLevel(world.program.level));
         world
+    }
+
+    /// Opens an old cluster with this program.
+    fn migrate(&mut self) {
+        self.program = Program::this();
+        self.done(Action::Migrate(self.program.level));
     }
 
     fn act(&mut self, action: Action) -> Outcome {
@@ -316,6 +325,11 @@ impl World {
         let all = self.store.scan(b"A", b"[");
         all.collect::<Result<_, _>>().unwrap()
     }
+}
+
+/// Returns the last program that does not follow a rule.
+fn before(rule: Rule) -> Program {
+    Program::this().held_at(rule.since() - 1)
 }
 
 fn bootstrap() -> Action {

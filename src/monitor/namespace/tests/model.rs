@@ -105,8 +105,10 @@ impl Run {
     fn mutate(&mut self, client: usize, op: Op, pins: &[SessionId]) -> Result<Reply, Errno> {
         let session = self.world.session(client);
         let held = match op.clone() {
-            // From level 3 on, rmdir first recalls whatever the name leads to, as unlink does.
-            Op::Rmdir { parent, name } if query::level(&self.world.store).unwrap() >= 3 => {
+            // Like unlink, rmdir first recalls whatever the name leads to.
+            Op::Rmdir { parent, name }
+                if query::follows(&self.world.store, Rule::HeldNonDirectories).unwrap() =>
+            {
                 self.shadow.held(session, &Op::Unlink { parent, name })
             }
             _ => self.shadow.held(session, &op),

@@ -104,7 +104,6 @@ fn a_day_has_one_protected_snapshot_even_if_the_clock_jumps_or_stops() {
 #[test]
 fn a_volume_that_was_idle_or_has_no_history_is_protected_before_its_next_change() {
     let mut world = World::new(1);
-    world.done(Action::RaiseFeatureLevel(4));
     world.file_of("f", 4);
     world.done(Action::Protect { directory: ROOT, days: 1 });
     world.pass(90 * DAY);

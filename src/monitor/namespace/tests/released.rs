@@ -59,7 +59,6 @@ fn fingerprint<'a>(log: impl IntoIterator<Item = &'a Command>) -> u64 {
 fn of_random_actions(level: u32, between: impl Fn(&mut Run, usize)) -> u64 {
     let of_seed = |seed| {
         let mut run = Run::new(released(level), seed);
-        run.world.act(Action::RaiseFeatureLevel(level));
         for step in 0..STEPS {
             between(&mut run, step);
             run.step();
@@ -98,8 +97,7 @@ fn of_history(level: u32) -> u64 {
 /// The random actions include none of these commands.
 #[test]
 fn claims_chains_and_delegations_write_the_same_state_as_at_level_5() {
-    let mut world = World::of(released(5), 1);
-    world.act(Action::RaiseFeatureLevel(5));
+    let world = World::of(released(5), 1);
     let (mut world, home) = add_home(world);
     claim_and_its_clone(&mut world, home);
 
@@ -144,7 +142,6 @@ fn large_operations_take_the_same_steps_as_in_each_release() {
 /// Returns the fingerprint of operations that take several commands or search many records.
 fn of_crowd(level: u32) -> u64 {
     let mut world = World::of(released(level), 3);
-    world.act(Action::RaiseFeatureLevel(level));
     let bytes_max = Some(Limit::AtMost(1 << 40));
     let changes = VolumeChanges { bytes_max, ..VolumeChanges::default() };
     world.act(Action::SetVolume { directory: Ino::ROOT, changes });

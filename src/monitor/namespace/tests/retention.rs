@@ -9,10 +9,9 @@ use crate::monitor::namespace::query::Footprint;
 use crate::wire::events::EventKind;
 
 impl World {
-    /// A cluster at level 4 with one client, whose root volume has a history.
+    /// A cluster with one client, whose root volume has a history.
     pub(super) fn with_history() -> Self {
         let mut world = Self::new(1);
-        world.done(Action::RaiseFeatureLevel(4));
         world.done(Action::SetHistory { directory: Ino::ROOT, days: 30 });
         world
     }
@@ -108,12 +107,12 @@ fn a_named_snapshot_pins_only_the_blocks_that_it_shows() {
 }
 
 #[test]
-fn history_from_below_level_4_gives_way_too() {
-    let mut world = World::new(1);
+fn history_from_before_a_migration_gives_way_too() {
+    let mut world = World::of(before(Rule::Holdings), 1);
     world.done(Action::SetHistory { directory: Ino::ROOT, days: 30 });
     world.file_of("f", 8);
     world.remove_later("f");
-    world.done(Action::RaiseFeatureLevel(4));
+    world.migrate();
     world.snapshot(Ino::ROOT, "later");
     let footprint = world.footprint();
     let held: u64 = footprint.snapshots.iter().map(|held| held.size.bytes).sum();
@@ -129,7 +128,6 @@ fn the_counted_bytes_are_those_that_dropping_history_frees() {
     let mut freed_in_all = 0;
     for seed in 0..12 {
         let mut run = Run::new(Program::this(), seed);
-        run.world.done(Action::RaiseFeatureLevel(4));
         run.world.done(Action::SetHistory { directory: Ino::ROOT, days: 30 });
         for step in 0..STEPS {
             run.step();

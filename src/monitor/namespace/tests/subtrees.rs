@@ -4,12 +4,9 @@ use super::containers::add_home;
 use super::*;
 use crate::monitor::namespace::subtrees::{self, Subtree};
 use crate::monitor::namespace::trust::TrustAction;
-use crate::types::level::SUBTREE_LEVEL;
 
-/// Returns a world at this level, and `/home`, to which the clients `a` and `b` are restricted.
-fn restricted_at(level: u32) -> (World, Ino) {
-    let mut world = World::new(1);
-    world.act(Action::RaiseFeatureLevel(level));
+/// Adds `/home`, and restricts the clients `a` and `b` to it.
+fn restricted(world: World) -> (World, Ino) {
     let (mut world, home) = add_home(world);
     restrict(&mut world, "a", "home");
     restrict(&mut world, "b", "home");
@@ -48,7 +45,7 @@ fn records(world: &World) -> usize {
 
 #[test]
 fn only_the_same_mount_inherits_a_renamed_subtree() {
-    let (mut world, old) = restricted_at(SUBTREE_LEVEL);
+    let (mut world, old) = restricted(World::new(1));
     let first = open(&mut world, "a", 1);
     let new = replace_home(&mut world, "old");
     world.act(Action::CloseSession { session: first, evicted: true });
@@ -64,7 +61,7 @@ fn only_the_same_mount_inherits_a_renamed_subtree() {
 
 #[test]
 fn setting_a_subtree_again_ends_the_access_to_the_renamed_one() {
-    let (mut world, old) = restricted_at(SUBTREE_LEVEL);
+    let (mut world, old) = restricted(World::new(1));
     let [a, away, b] =
         [("a", 1), ("a", 2), ("b", 3)].map(|(owner, mount)| open(&mut world, owner, mount));
     world.act(Action::CloseSession { session: away, evicted: true });
@@ -80,12 +77,12 @@ fn setting_a_subtree_again_ends_the_access_to_the_renamed_one() {
 }
 
 #[test]
-fn the_subtrees_of_running_mounts_are_stored_when_the_level_rises() {
-    let (mut world, old) = restricted_at(SUBTREE_LEVEL - 1);
+fn a_migration_stores_the_subtrees_of_open_sessions() {
+    let (mut world, old) = restricted(World::of(before(Rule::Subtrees), 1));
     let session = open(&mut world, "a", 1);
     assert_eq!(records(&world), 0);
-    world.act(Action::RaiseFeatureLevel(SUBTREE_LEVEL));
+    world.migrate();
     replace_home(&mut world, "old");
-    world.act(Action::RaiseFeatureLevel(SUBTREE_LEVEL));
+    world.migrate();
     assert_eq!(root(&world, session), Some(old));
 }

@@ -4,7 +4,6 @@ use super::*;
 use crate::crypto::Role;
 use crate::monitor::namespace::records::MonitorState;
 use crate::monitor::namespace::trust::{Founding, MemberKey, TrustAction, TrustOutcome};
-use crate::types::level::{DRIVE_LEVEL, MACHINES_LEVEL};
 use crate::types::{MonitorGrant, MonitorId, Program};
 use crate::wire::peers::Profile;
 use crate::wire::servers::{Description, Drive};
@@ -265,7 +264,6 @@ fn profile() -> Profile {
 #[test]
 fn a_drive_is_forgotten_with_its_server() {
     let mut world = World::new(0);
-    assert_eq!(world.act(Action::RaiseFeatureLevel(DRIVE_LEVEL)), Outcome::Done);
     let server = world.register("old", "attic");
     let drive = Drive { model: None, serial: Some("WD-1".to_owned()) };
     world.act(Action::DescribeDrive { server, drive: drive.clone() });
@@ -275,18 +273,22 @@ fn a_drive_is_forgotten_with_its_server() {
     assert_eq!(query::drives(&world.store).unwrap(), []);
 }
 
-/// The machine has been dead since before level 5. Without the label, a repeated command would
+/// The machine has been dead since before [`Rule::Machines`]. Without the label, a repeated command would
 /// remove the successor at that address.
 #[test]
 fn a_machine_that_never_reported_its_server_keeps_its_labels() {
-    let mut world = World::new(0);
-    assert_eq!(world.act(Action::RaiseFeatureLevel(MACHINES_LEVEL)), Outcome::Done);
+    let facts = facts_after_a_removal(Program::this());
+    assert!(facts.former_labels.contains("attic") && facts.members.is_empty(), "{facts:?}");
+    assert!(facts_after_a_removal(before(Rule::Machines)).former_labels.is_empty());
+}
+
+fn facts_after_a_removal(program: Program) -> crate::wire::registry::Facts {
+    let mut world = World::of(program, 0);
     add(&mut world, HASH, TokenRole::Client, HOUR_S);
     redeem(&mut world, HASH, "host", &[key(1)]);
     let server = world.register("old", "attic");
     let description = Description { client: Some("host".to_owned()), ..Description::default() };
     world.act(Action::DescribeServer { server, description });
     assert_eq!(world.act(Action::RemoveServer { name: "old".to_owned() }), Outcome::Done);
-    let facts = query::facts(&world.store, "host").unwrap();
-    assert!(facts.former_labels.contains("attic") && facts.members.is_empty(), "{facts:?}");
+    query::facts(&world.store, "host").unwrap()
 }

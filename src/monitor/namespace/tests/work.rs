@@ -92,9 +92,8 @@ fn a_file_in_many_pieces_is_freed_as_fast_as_they_go() {
 }
 
 #[test]
-fn a_removal_does_not_scan_for_the_records_that_it_has_just_kept() {
+fn a_removal_does_not_scan_for_the_extents_that_it_has_just_kept() {
     let mut world = World::new(1);
-    world.act(Action::RaiseFeatureLevel(3));
     let file = world.file(0, "f");
     world.write(0, &[piece(file, 0, BLOCK, 0)]);
     let snapshot = Action::CreateSnapshot { directory: Ino::ROOT, name: "before".into() };
@@ -106,7 +105,9 @@ fn a_removal_does_not_scan_for_the_records_that_it_has_just_kept() {
     let counting = Counting::new(&*before);
     apply(&counting, world.log.last().unwrap()).unwrap();
     let scans = counting.scans.into_inner();
-    assert!(scans.iter().all(|from| from.starts_with(b"N")), "only for snapshots: {scans:?}");
+    let others = Vec::from_iter(scans.iter().filter(|from| !from.starts_with(b"N")));
+    // Apart from the snapshots, it looks only for the versions of the inode.
+    assert!(matches!(others[..], [from] if from.starts_with(b"H/I/")), "{scans:?}");
 }
 
 #[test]

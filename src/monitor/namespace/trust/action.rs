@@ -50,7 +50,7 @@ pub enum TrustAction {
     },
     /// Revokes a member permanently.
     Revoke { role: Role, name: String },
-    /// Adds a token that is reusable, or whose clients may manage the volumes in `home`. Level 4.
+    /// Adds a token that is reusable, or whose clients may manage the volumes in `home`.
     AddTokenWith {
         hash: TokenHash,
         lifetime_s: u64,
@@ -58,14 +58,13 @@ pub enum TrustAction {
         is_reusable: bool,
         home: Option<Ino>,
     },
-    /// Sets the directory in which a client may manage container volumes. Level 4.
+    /// Sets the directory in which a client may manage container volumes.
     SetVolumes { name: String, directory: Option<Ino> },
     /// Applies an action, and records its new member or token for the machine that has asked.
-    /// Level 5.
     By { machine: String, action: Box<Self> },
-    /// Records a fact about a machine. Level 5.
+    /// Records a fact about a machine.
     Note { machine: String, fact: Fact },
-    /// Restricts a client's mounts to the directory that has its subtree's path now. Level 6.
+    /// Restricts a client's mounts to the directory that has its subtree's path now.
     ResolveSubtree { name: String },
 }
 

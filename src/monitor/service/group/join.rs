@@ -170,11 +170,7 @@ pub(crate) async fn found(
     if trusts {
         founding::remove(&config.dir)?;
     }
-    let remembers = Action::SetHistory { directory: Ino::ROOT, days: HISTORY_DAYS };
-    // This needs a separate command, because the first one raises the level that allows it.
-    if remembers.since() <= peers.profile.program.level {
-        peers.propose(remembers).await?;
-    }
+    peers.propose(Action::SetHistory { directory: Ino::ROOT, days: HISTORY_DAYS }).await?;
     persist(peers).await?;
     (config.remember)(Milestone::Founded).map_err(RunError::Remember)
 }

@@ -13,7 +13,7 @@
 //! that the group saw when the peer joined is only the initial value.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use crate::env::system::rpc::{CallError, Connection};
 use crate::env::task;
 use crate::monitor::namespace::records::{Monitor, MonitorState};
 use crate::monitor::raft::{Transport, Unreached};
-use crate::types::{Incarnation, MonitorId, OpSeq};
+use crate::types::{Incarnation, Levels, MonitorId, OpSeq};
 use crate::wire::peers::{Answer, Ask, Request, Response};
 use crate::wire::{decode, encode};
 
@@ -48,6 +48,8 @@ struct Inner {
     credentials: Credentials,
     /// 0 while it is not known.
     incarnation: AtomicU32,
+    /// See [`migration`](super::migration).
+    is_migrating: AtomicBool,
     me: OnceLock<MonitorId>,
     book: RwLock<BTreeMap<MonitorId, Monitor>>,
     /// Signals each change of `book`.
@@ -103,6 +105,7 @@ impl Links {
         Self(Arc::new(Inner {
             credentials,
             incarnation: AtomicU32::new(0),
+            is_migrating: AtomicBool::new(false),
             me: OnceLock::new(),
             book: RwLock::default(),
             changed: watch::Sender::default(),
@@ -120,6 +123,15 @@ impl Links {
     /// Records the cluster's incarnation.
     pub(crate) fn at_incarnation(&self, incarnation: Incarnation) {
         self.0.incarnation.store(incarnation.0, Ordering::Relaxed);
+    }
+
+    /// While this is set, no connection is made to a monitor of an older release.
+    pub(crate) fn set_migrating(&self, is_migrating: bool) {
+        self.0.is_migrating.store(is_migrating, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_migrating(&self) -> bool {
+        self.0.is_migrating.load(Ordering::Relaxed)
     }
 
     /// Updates the address book from the replicated records of all monitors.
@@ -318,7 +330,11 @@ impl Inner {
     async fn open(&self, address: &str, timeout: Duration) -> Result<Connection, Unreached> {
         let incarnation = Incarnation(self.incarnation.load(Ordering::Relaxed));
         let opened = Connection::open_as_member(address, &self.credentials, incarnation, timeout);
+        let is_older = |to: &Connection| to.level() < Levels::OURS.newest;
         match opened.await {
+            Ok((to, _)) if is_older(&to) && self.is_migrating.load(Ordering::Relaxed) => {
+                Err(Unreached(format!("{address} runs an older okapifs: upgrade it")))
+            }
             Ok((connection, _)) => Ok(connection),
             Err(error) => Err(Unreached(error.to_string())),
         }

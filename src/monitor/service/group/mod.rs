@@ -4,6 +4,7 @@ pub(crate) mod forward;
 pub(crate) mod join;
 pub(crate) mod links;
 pub(crate) mod members;
+pub(super) mod migration;
 pub(crate) mod part_files;
 pub(crate) mod parts;
 pub(crate) mod peers;

@@ -21,8 +21,8 @@ use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::{self, MonitorState};
 use crate::monitor::raft::{ProposeError, Raft};
 use crate::monitor::service::vault::Vault;
-use crate::monitor::store::Store;
-use crate::types::{MonitorId, Program};
+use crate::monitor::store::{Store, StoreError};
+use crate::types::{Levels, MonitorId, Program};
 use crate::wire::peers::{self, Profile, Request, Response};
 
 /// How long a monitor may take to confirm that it is running.
@@ -149,6 +149,14 @@ impl Peers {
         let (id, _) = self.member.get()?;
         let (name, profile) = (self.name.clone(), self.profile.clone());
         Some(Action::IntroduceMonitor { id: *id, name, profile })
+    }
+
+    /// Returns the level at which this monitor serves. That is the level in its state, unless the
+    /// state is about to [rise](super::migration).
+    pub(crate) fn level(&self) -> Result<u32, StoreError> {
+        let Levels { oldest, newest } = Levels::OURS;
+        let level = query::level(&*self.store)?;
+        Ok(if level < oldest && self.links.is_migrating() { newest } else { level.max(oldest) })
     }
 
     /// Returns the leader's ID and address, if known.

@@ -20,7 +20,6 @@ use crate::monitor::namespace::{query, recovery};
 use crate::monitor::raft::offline;
 use crate::monitor::store::StoreError;
 use crate::types::SignedNotice;
-use crate::types::level::RECOVERY_LEVEL;
 use crate::wire::recovery::{OPERATOR, Report, Request, Response, State};
 
 /// How long a member may take to answer.
@@ -86,9 +85,6 @@ impl Peers {
 /// once most of them have answered, and after a few seconds at the latest.
 pub(crate) async fn ask_servers(peers: &Peers) -> io::Result<()> {
     let own = peers.learn_of(None)?;
-    if query::level(&*peers.store).map_err(io::Error::other)? < RECOVERY_LEVEL {
-        return Ok(());
-    }
     let servers = query::servers(&*peers.store).map_err(io::Error::other)?;
     let mut answers = FuturesUnordered::new();
     for (_, server) in &servers {

@@ -7,7 +7,6 @@ use crate::crypto::Identity;
 use crate::monitor::namespace::query;
 use crate::monitor::namespace::trust::Fact;
 use crate::types::ServerId;
-use crate::types::level::NODE_LEVEL;
 use crate::wire::machines::Machine;
 use crate::wire::metadata::{
     Absence, AgentHeartbeat, AgentReport, NodeHeartbeat, Refusal, Response,
@@ -120,9 +119,6 @@ impl Leadership {
 
     /// Returns the IDs of the machines whose agent is silent, although it should run.
     pub(crate) fn without_agent(&self, all: &[Machine<'_>]) -> Result<BTreeSet<String>, Refusal> {
-        if query::level(&*self.store)? < NODE_LEVEL {
-            return Ok(BTreeSet::new());
-        }
         let mut supervised = query::monitors(&*self.store)?;
         supervised.retain(|(_, monitor)| monitor.profile.agent.is_some());
         let (now, state) = (self.clock.monotonic(), self.state.lock());

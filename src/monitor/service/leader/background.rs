@@ -104,10 +104,8 @@ async fn keep_time(leader: &Leadership) {
             state.loads.expire(now);
             state.sessions.condemn_expired(now)
         };
-        match leader.detach_lapsed() {
-            Ok(Some(next)) if next < TICK => ticks.reset_after(next),
-            Ok(_) => {}
-            Err(error) => log::warn!("silent sessions could not be detached: {error}"),
+        if let Some(next) = leader.detach_lapsed().filter(|next| *next < TICK) {
+            ticks.reset_after(next);
         }
         for session in expired {
             let why = "it was silent, or did not release leases that other mounts were waiting for";

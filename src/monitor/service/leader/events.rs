@@ -68,7 +68,6 @@ type Machines = Vec<(String, Vec<Now>)>;
 fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
     let servers = query::servers(&*leader.store)?;
     let monitors = query::monitors(&*leader.store)?;
-    let knows_machines = query::level(&*leader.store)? >= EventKind::MachineDown.since();
     let members = leader.members("")?;
     let machines = members.serving_machines();
     let machine_of = |member: &str| machines.iter().position(|machine| machine.has_member(member));
@@ -148,10 +147,6 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
         },
     ));
 
-    if !knows_machines {
-        others.extend(by_machine.into_values().flatten());
-        return Ok((Vec::new(), others));
-    }
     others.extend(by_machine.remove(&None).into_iter().flatten());
     let certain = by_machine.into_iter().filter(|(machine, _)| !uncertain.contains(machine));
     let named = |(machine, processes): (Option<usize>, Vec<Now>)| {

@@ -14,7 +14,6 @@ use crate::env::sometimes;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::monitor::store::StoreError;
-use crate::types::level::RETENTION_LEVEL;
 use crate::types::{Ino, OpSeq, SessionId};
 use crate::wire::metadata::Refusal;
 
@@ -135,14 +134,8 @@ impl Leadership {
             sometimes!("history gives way");
             log::warn!("space is short: volume {volume} loses {} of its snapshots", names.len());
             self.state.lock().servers.history_dropped(self.clock.monotonic());
-            if query::level(&*self.store)? >= RETENTION_LEVEL {
-                self.submit(Action::DropHistory { volume, names: Vec::from_iter(names) }).await?;
-                self.orphaned.notify_one();
-                continue;
-            }
-            for name in names {
-                self.delete_if_there(volume.directory(), name).await?;
-            }
+            self.submit(Action::DropHistory { volume, names: Vec::from_iter(names) }).await?;
+            self.orphaned.notify_one();
         }
         Ok(())
     }

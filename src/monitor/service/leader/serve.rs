@@ -106,10 +106,8 @@ impl Leadership {
                 self.locks_looked_at(session, doubt);
                 Ok(Response::Done)
             }
-            Request::LastLockers { session, inos } => {
-                self.check_attached(caller, session).await?;
-                check_batch(inos.len())?;
-                self.last_lockers(session, &inos).await
+            Request::LastLockers { .. } | Request::NodeHeartbeat(_) => {
+                Err(Refusal::Malformed("no supported release sends this request".to_owned()))
             }
             Request::Report { session, report } => {
                 self.take_report(caller, session, report).map(|()| Response::Done)
@@ -140,7 +138,6 @@ impl Leadership {
             Request::AgentHeartbeat(heartbeat) => {
                 self.agent_heartbeat(caller.identity(), heartbeat)
             }
-            Request::NodeHeartbeat(heartbeat) => self.node_heartbeat(caller.identity(), heartbeat),
             Request::AgentReport(report) => self.agent_report(caller.identity(), report).await,
             Request::Agents => self.agent_addresses().map(Response::Agents),
             Request::MoveServer { name, request } => {

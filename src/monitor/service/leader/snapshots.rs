@@ -19,7 +19,7 @@ use crate::monitor::namespace::{holds, query};
 use crate::types::{FileKind, Ino, SessionId, VolumeId};
 use crate::wire::claims::MOUNTS_DIR;
 use crate::wire::metadata::Refusal;
-use crate::wire::mirrors::{STALLED, needs_all_writes};
+use crate::wire::mirrors::STALLED;
 
 impl Leadership {
     /// Makes a snapshot of the volume with that directory. Returns the mounts whose unsaved writes
@@ -45,9 +45,6 @@ impl Leadership {
         // A write that waits for a key must not hold up the backup of the other volumes.
         let volumes = self.unlocked(volumes).await?;
         let action = Action::CreateTemporary { directory, name: name.clone() }.once(id);
-        if needs_all_writes(&name) {
-            return self.submit_after_writes(&volumes, action).await;
-        }
         let returned = self.returned_mounts()?;
         let stalled = self.recall_unless_stalled(&volumes).await?;
         // An earlier attempt, whose answer was lost, may have given up on any mount.

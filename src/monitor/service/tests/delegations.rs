@@ -63,18 +63,15 @@ fn a_recall_for_a_snapshot_does_not_prevent_the_next_delegation() {
 }
 
 #[test]
-fn deferred_removals_wait_for_all_clients_without_penalty_for_their_sender() {
+fn a_deferred_removal_keeps_the_file_for_a_client_that_is_silent_after_an_election() {
     simulate(async || {
-        // At this level, a new leader waits for a silent client until it is evicted.
-        let cluster = Cluster::new();
-        let config = || Config { hold_level: Some(3), ..cluster.config(0) };
-        let monitor = cluster.hosts[0].start(config()).await.unwrap();
+        let (cluster, monitor) = Cluster::new().started().await;
         let (mut one, mut other, file) = beside_a_file(&cluster, &monitor).await;
         let mut reader = Client::open(&cluster, &monitor).await;
         assert_eq!(one.mutate(DELEGATE).await, DELEGATED);
         monitor.stop().await;
 
-        let monitor = cluster.hosts[0].start(config()).await.unwrap();
+        let monitor = cluster.start().await;
         one.reattach(&cluster, &monitor, Vec::new()).await;
         reader.reattach(&cluster, &monitor, Vec::new()).await;
         let entry = Named { parent: Ino::ROOT, name: b"file".to_vec(), ino: file };
@@ -82,13 +79,13 @@ fn deferred_removals_wait_for_all_clients_without_penalty_for_their_sender() {
         let steps = one.request(vec![Op::Steps(vec![step])]);
         let (saved, asked) = (one.begin(&steps), reader.begin(&reader.attr(Ino::ROOT)));
         assert_eq!(one.peer.recalled().await, [Ino::ROOT]);
-        sleep(RECALL_TIMEOUT + Duration::from_secs(1)).await;
-        let renewed = one.peer.call(&one.renewal()).await;
-        assert!(matches!(&renewed, Response::Renewed(renewed) if renewed.prolonged), "{renewed:?}");
         assert!(!saved.is_finished());
-
-        other.reattach(&cluster, &monitor, vec![(file, 1)]).await;
         saved.await.unwrap();
+        let pins = vec![(file, 1)];
+        let refusal = other.reattach(&cluster, &monitor, pins.clone()).await;
+        let Response::Refused(Refusal::Detached(detached)) = refusal else { panic!("{refusal:?}") };
+        let attach = Attach { session: other.session, pins, more: false };
+        other.peer.call(&Request::Reattach { attach, detached }).await;
         one.mutate(RELEASE).await.unwrap();
         asked.await.unwrap();
         let kept = other.ask(Query::Attr { ino: file }).await;

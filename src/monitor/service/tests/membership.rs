@@ -57,7 +57,7 @@ impl Monitors {
 }
 
 /// Starts a monitor with this configuration on that host, and returns why it exits.
-async fn refusal(host: &Host, config: Config) -> String {
+pub(super) async fn refusal(host: &Host, config: Config) -> String {
     let config = Config { dir: host.dir.clone(), listen: host.address(0).to_string(), ..config };
     match host.start(config).await {
         Ok(running) => running.exited().await.unwrap_err(),

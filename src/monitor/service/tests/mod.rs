@@ -24,6 +24,7 @@ mod locks;
 mod losses;
 mod membership;
 mod metered;
+mod migration;
 mod nameless;
 mod owners;
 mod partial_failures;

@@ -140,8 +140,8 @@ async fn a_file_whose_data_was_lost_replaces_no_other_file(client: &Client<'_>) 
     let replace = || fs.rename(Ino::ROOT, b"new", Ino::ROOT, b"good", RenameMode::Replace);
     assert_eq!(replace().await, Err(Errno::Io));
     fs.sync_all().await.expect("this sync loses nothing");
-    fs.tell_losses().expect_err("the earlier loss is reported");
-    fs.tell_losses().expect("it is reported once");
+    fs.sync_and_report(|| true).await.expect_err("the earlier loss is reported");
+    fs.sync_and_report(|| true).await.expect("it is reported once");
     assert_eq!(replace().await, Err(Errno::Io), "the data is still missing");
 
     client.truncate(ino, 0).await.unwrap();
@@ -230,7 +230,7 @@ async fn a_replayed_removal_waits_for_servers_that_return_late(client: &Client<'
 async fn a_replay_keeps_the_original_while_its_copy_waits_for_servers(client: &Client<'_>) {
     let original = replay_move_without_servers(client, 65).await;
     assert_eq!(client.stored(original).map(|attr| attr.nlink), Some(1));
-    assert_eq!(client.fs.tell_losses(), Err(Errno::Io));
+    assert_eq!(client.fs.sync_and_report(|| true).await, Err(Errno::Io));
     client.fs.sync_all().await.unwrap();
 }
 

@@ -14,11 +14,10 @@ impl Client<'_> {
         self.fs.sync_and_report(|| true).await
     }
 
-    /// Creates a file with a failed write, for which a directory's fdatasync has failed already.
+    /// Creates a file with a failed write.
     async fn with_failed_write(&self, name: &str) -> (Ino, Handle) {
         let (ino, handle) = self.create_in(Ino::ROOT, name).await;
         self.fs.fail_mappings();
-        assert_eq!(self.fs.tell_losses(), Err(Errno::Io));
         (ino, handle)
     }
 }
@@ -30,12 +29,12 @@ async fn only_a_sync_that_is_answered_uses_up_the_report(old: &Client<'_>) {
     old.evict_and(old.other().truncate(ino, 1)).await;
     until(|| old.fs.session.losses().count() > 0).await;
     until(|| old.fs.session.is_working()).await;
-    assert_eq!(old.fs.sync_directory(Ino::ROOT).await.and(old.fs.tell_losses()), Err(Errno::Io));
+    assert_eq!(old.fs.sync_directory(Ino::ROOT).await, Err(Errno::Io));
     assert_eq!(old.fs.sync_and_report(|| false).await, Err(Errno::Interrupted));
 
     let client = old.successor().await;
     old.hand_over(&client, async {}).await;
-    assert_eq!(client.fs.sync_directory(Ino::ROOT).await.and(client.fs.tell_losses()), Ok(()));
+    assert_eq!(client.fs.sync_directory(Ino::ROOT).await, Ok(()));
     assert_eq!(client.truncate(first, 0).await, Err(Errno::Io), "the guard has not ended");
     assert_eq!(client.okapifs_sync().await, Err(Errno::Io));
     assert_eq!(client.okapifs_sync().await, Ok(()));

@@ -457,7 +457,7 @@ async fn directory_syncs_hide_no_loss(client: &Client<'_>) {
     let (fs, other) = (&client.fs, client.other());
     let assert_reported = async |dir| {
         for expected in [Err(Errno::Io), Ok(())] {
-            assert_eq!(fs.sync_directory(dir).await.and(fs.tell_losses()), expected);
+            assert_eq!(fs.sync_directory(dir).await, expected);
         }
         for expected in [Err(Errno::Io), Ok(())] {
             assert_eq!(fs.sync_and_report(|| true).await, expected);

@@ -134,7 +134,7 @@ async fn a_chained_rename_survives_an_eviction(client: &Client<'_>) {
         assert_eq!(join!(client.evict_at(stage, is_chain), files.rename()).1, Ok(()));
         files.check(b"new").await;
         assert_eq!(client.fs.lookup(files.dir, b"new").await, Err(Errno::NotFound));
-        assert_eq!(client.fs.tell_losses(), Ok(()));
+        assert_eq!(client.fs.sync_and_report(|| true).await, Ok(()));
     }
 }
 

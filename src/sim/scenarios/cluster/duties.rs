@@ -94,24 +94,6 @@ fn maintenance_leaves_a_server_draining_and_counts_it_as_stopped() {
 }
 
 #[test]
-fn a_drain_and_maintenance_exclude_each_other_at_level_5() {
-    scenario(Shape { held_level: Some(5), ..SHAPE }, async |cluster| {
-        wait_until_healthy(cluster).await;
-        let (admin, first) = (&cluster.admin, &["server-1".to_owned()]);
-        for (duty, other, advice) in [(Drain, Maintenance, "--undo"), (Maintenance, Drain, "--end")]
-        {
-            duties::assign(admin, "first", first, duty).await.unwrap();
-            let refusal = duties::assign(admin, "first", first, other).await.err().unwrap();
-            assert!(refusal.to_string().contains(advice), "{refusal}");
-            duties::end(admin, first, other).await.unwrap();
-            assert_eq!(duty_of(cluster, "server-1").await, duty);
-            duties::end(admin, first, duty).await.unwrap();
-            assert_eq!(duty_of(cluster, "server-1").await, Serve);
-        }
-    });
-}
-
-#[test]
 fn a_removal_just_after_an_election_knows_which_server_is_dead() {
     scenario(Shape { monitors: 3, ..SHAPE }, async |cluster| {
         wait_until_all_vote(cluster).await;

@@ -42,8 +42,7 @@ pub(super) async fn set(files: &Files, handle: Handle, lock: Lock) -> Result<(),
 }
 
 /// Runs `fault` in each state of a delegation. Afterwards, the other mount must find exactly the
-/// locks that were granted, unless the holder has lost them and gets EIO. A lock call may fail only
-/// with `error`.
+/// locks that were granted. A lock call may fail only with `error`.
 async fn strike_each_state(
     cluster: &Cluster,
     is_evicted: bool,
@@ -67,17 +66,16 @@ async fn strike_each_state(
             just_after(mark).await;
             fault().await;
         });
-        let is_lost = error == Some(Errno::Io);
         assert_eq!(cluster.has_session(session), !is_evicted, "{mark}");
-        let session = if is_lost { session } else { holder.0.session() };
+        let session = holder.0.session();
         for (at, is_held) in held.into_iter().enumerate() {
             let test = move |fs: Arc<Fs>| async move {
                 fs.get_lock(theirs, byte(at, Some(Exclusive))).await
             };
             let found = other.call(test).await.unwrap().filter(|it| it.session == session);
-            assert_eq!(found.is_some(), is_held && !is_lost, "byte {at} after {mark}");
+            assert_eq!(found.is_some(), is_held, "byte {at} after {mark}");
         }
-        assert_eq!(set(&holder, ours, byte(1, None)).await.err(), error.filter(|_| is_lost));
+        set(&holder, ours, byte(1, None)).await.unwrap();
         set(&holder, idle, byte(2, None)).await.expect("this handle has held no lock");
         assert_eq!(cluster.newest(locks::delegations).unwrap(), []);
     }
@@ -151,13 +149,6 @@ async fn evict(cluster: &Cluster) {
 fn delegated_locks_survive_an_eviction() {
     scenario(Shape::SMALL, async |cluster| {
         strike_each_state(cluster, true, None, async || evict(cluster).await).await;
-    });
-}
-
-#[test]
-fn an_eviction_at_level_5_fails_the_handles_with_delegated_locks() {
-    scenario(Shape { held_level: Some(5), ..Shape::SMALL }, async |cluster| {
-        strike_each_state(cluster, true, Some(Errno::Io), async || evict(cluster).await).await;
     });
 }
 

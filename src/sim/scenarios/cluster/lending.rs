@@ -118,7 +118,7 @@ fn all_lenders_leave_at_once_and_come_back() {
             writer.write_tree("while they leave").await;
         })
         .await;
-        assert_eq!(admin.outlook(&[]).await.unwrap().unwrap().away.len(), lenders.len());
+        assert_eq!(admin.outlook(&[]).await.unwrap().away.len(), lenders.len());
 
         assert_eq!(reader.read("lent/tree/7").await, Err(Errno::Away));
         let stopped = ["server-4".to_owned()];

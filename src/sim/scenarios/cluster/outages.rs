@@ -18,7 +18,7 @@ use crate::env::sim::marks::{
 use crate::env::sim::world;
 use crate::monitor::namespace::courtesy;
 use crate::sim::checker::Checker;
-use crate::sim::checks::{eventually, wait_for_newest_level};
+use crate::sim::checks::eventually;
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::mount_setup::MountSetup;
@@ -221,25 +221,6 @@ fn days_away_and_a_restart_of_the_monitors_cost_only_a_taken_lock() {
             Ok(())
         })
         .await;
-    });
-}
-
-#[test]
-fn locks_are_kept_only_if_the_level_rose_before_the_session_ended() {
-    scenario(Shape { held_level: Some(5), ..SHAPE }, async |cluster| {
-        let job = Job::start(cluster, "early").await;
-        let (late, other) = (job.other.open("late").await.unwrap(), &job.other);
-        set(other, late, flock()).await.unwrap();
-        let upgrade = async {
-            job.meanwhile(false).await;
-            let restart = sleep(Duration::from_millis(100));
-            Fault::new(Kind::Upgrade, &["monitor-1"]).during(cluster, restart).await;
-            wait_for_newest_level(cluster).await;
-        };
-        short_outage(cluster, upgrade).await;
-        Fault::new(Kind::Cut, &["mount-2"]).during(cluster, sleep(EVICTION)).await;
-        other.fsync(late).await.unwrap();
-        job.finish(false).await;
     });
 }
 

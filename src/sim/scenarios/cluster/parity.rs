@@ -90,7 +90,7 @@ async fn set_parity(cluster: &Cluster, directory: Ino, parity: u8) {
 /// Returns the stripes at risk and the domains to spare.
 async fn risk(cluster: &Cluster) -> (usize, u8) {
     let at_risk = cluster.admin.status().await.unwrap().stripes.at_risk;
-    (at_risk as usize, cluster.admin.outlook(&[]).await.unwrap().unwrap().domains_to_spare)
+    (at_risk as usize, cluster.admin.outlook(&[]).await.unwrap().domains_to_spare)
 }
 
 fn has_parity(cluster: &Cluster, parity: u8) -> anyhow::Result<()> {

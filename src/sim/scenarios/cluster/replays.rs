@@ -33,14 +33,13 @@ async fn replay_after(cluster: &Cluster, dir: &str, other: impl Future) -> (u16,
 
 #[test]
 fn a_replay_applies_a_prefix_of_the_names_and_modes() {
-    scenario(Shape::SMALL, async |cluster| replay_prefixes(cluster).await);
-}
-
-/// Attributes are replayed differently below level 5.
-#[test]
-fn a_replay_at_level_4_applies_a_prefix_too() {
-    let shape = Shape { held_level: Some(4), ..Shape::SMALL };
-    scenario(shape, async |cluster| replay_prefixes(cluster).await);
+    scenario(Shape::SMALL, async |cluster| {
+        let other = Files::on(cluster, 2);
+        let both = || vec!["first".to_owned(), "last".to_owned()];
+        assert_eq!(replay_after(cluster, "a", other.list("a")).await, (0o775, both()));
+        assert_eq!(replay_after(cluster, "b", other.mkdir("b/last")).await, (0o700, both()));
+        assert_eq!(replay_after(cluster, "c", chmod(&other, "c", 0o777)).await, (0o777, vec![]));
+    });
 }
 
 /// The mount falls asleep just before an upgrade pauses its calls, so the pause and the reconnect
@@ -61,12 +60,4 @@ fn a_change_that_an_upgrade_holds_back_during_a_loss_is_refused() {
         let (linked, made) = tokio::join!(link, files.mkdir("done"));
         assert_eq!((linked, made), (Err(Errno::Io), Err(Errno::Io)));
     });
-}
-
-async fn replay_prefixes(cluster: &Cluster) {
-    let other = Files::on(cluster, 2);
-    let both = || vec!["first".to_owned(), "last".to_owned()];
-    assert_eq!(replay_after(cluster, "a", other.list("a")).await, (0o775, both()));
-    assert_eq!(replay_after(cluster, "b", other.mkdir("b/last")).await, (0o700, both()));
-    assert_eq!(replay_after(cluster, "c", chmod(&other, "c", 0o777)).await, (0o777, vec![]));
 }

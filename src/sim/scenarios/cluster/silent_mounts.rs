@@ -23,7 +23,6 @@ use crate::types::{Errno, Ino};
 use crate::wire::metadata::Request;
 
 const SHAPE: Shape = Shape { monitors: 3, mounts: 3, ..Shape::SMALL };
-const DEAD_READER_BOUND: Duration = Duration::from_millis(DEAD_READER_BOUND_MS);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns how long a call takes, which must succeed.
@@ -122,23 +121,6 @@ fn a_new_leader_waits_for_leases_that_were_renewed_without_it() {
             change_without_leader_and_reader(cluster, leader, &mounts, async {}).await;
         };
         Fault::new(Kind::Cut, &[isolated]).from(&[leader]).during(cluster, failover).await;
-    });
-}
-
-#[test]
-fn a_silent_reader_is_waited_for_until_the_level_rises() {
-    scenario(Shape { held_level: Some(3), ..Shape::SMALL }, async |cluster| {
-        let asleep = Fault::new(Kind::Sleep, &["mount-2"]);
-        let (writer, _) = writer_and_reader(cluster).await;
-        let waited = asleep.during(cluster, timed(writer.write_synced("file", b"new"))).await;
-        assert!(waited > 12 * SECOND, "an older mount would still have used its cache");
-
-        writer_and_reader(cluster).await;
-        Fault::new(Kind::Upgrade, &["monitor-1"]).during(cluster, async {}).await;
-        wait_for_newest_level(cluster).await;
-        writer_and_reader(cluster).await;
-        let waited = asleep.during(cluster, timed(writer.write_synced("file", b"new"))).await;
-        assert!(waited <= DEAD_READER_BOUND, "the write took {waited:?}");
     });
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::files::Files;
 use crate::sim::cluster::{Cluster, Shape};
@@ -49,19 +49,5 @@ fn a_stalled_mount_keeps_its_session_and_is_named_even_if_the_first_answer_is_lo
         assert_eq!(healthy.read("dir/file").await.unwrap(), b"unsaved");
         assert_eq!(cluster.admin.status().await.unwrap().clients, sessions);
         assert!(take_snapshot(cluster, "_test").await.0.contains(&absent[0]));
-    });
-}
-
-#[test]
-fn the_mirror_of_an_earlier_release_keeps_waiting() {
-    scenario(Shape::SMALL, async |cluster| {
-        let files = Files::on(cluster, 1);
-        files.fill("file", 100).await;
-        let backup = async {
-            files.write("file", b"unsaved").await.unwrap();
-            let snapshot = take_snapshot(cluster, "_mirror-0123456789abcdef");
-            timeout(Duration::from_secs(25), snapshot).await.unwrap_err();
-        };
-        Fault::new(Kind::Kill, &SERVERS[1..]).during(cluster, backup).await;
     });
 }

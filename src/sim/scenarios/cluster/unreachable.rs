@@ -38,7 +38,7 @@ async fn is_safe_to_stop(cluster: &Cluster, server: &str) -> bool {
 
 #[test]
 fn an_unreachable_server_is_not_counted_on_until_it_answers() {
-    scenario(Shape { held_level: Some(5), ..SHAPE }, async |cluster| {
+    scenario(SHAPE, async |cluster| {
         prepare(cluster).await;
         for kind in [BLOCKED, Kind::Link(Flaw::LostLargePackets)] {
             let check = async {

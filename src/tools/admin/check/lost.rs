@@ -12,7 +12,6 @@ use crate::host::config::{find, xattr};
 use crate::host::text::path::quoted;
 use crate::host::text::{print, when};
 use crate::tools::admin::{Admin, payload, unexpected};
-use crate::types::level::HOLDERS_LEVEL;
 use crate::types::{Ino, StripeId};
 use crate::wire::admin::{Request, Response, Status, counted};
 use crate::wire::holders::{Holders, STRIPES_MAX};
@@ -20,15 +19,8 @@ use crate::wire::holders::{Holders, STRIPES_MAX};
 /// The number of paths in one request.
 const PATHS_MAX: usize = 128;
 
-/// Returns the files and snapshots that keep these stripes alive; `None` while the cluster's level
-/// is too low for that query.
-pub(crate) async fn holders(
-    admin: &Admin,
-    stripes: &[StripeId],
-) -> anyhow::Result<Option<Holders>> {
-    if admin.level() < HOLDERS_LEVEL {
-        return Ok(None);
-    }
+/// Returns the files and snapshots that keep these stripes alive.
+pub(crate) async fn holders(admin: &Admin, stripes: &[StripeId]) -> anyhow::Result<Holders> {
     let mut all = Holders::default();
     for some in stripes.chunks(STRIPES_MAX) {
         let mut cursor = Some((Ino(0), 0));
@@ -42,15 +34,11 @@ pub(crate) async fn holders(
             cursor = next;
         }
     }
-    Ok(Some(all))
+    Ok(all)
 }
 
 /// Prints the steps that give up this many unreadable stripes.
-pub(super) async fn advise(
-    admin: &Admin,
-    stripes: usize,
-    holders: Option<Holders>,
-) -> anyhow::Result<()> {
+pub(super) async fn advise(admin: &Admin, stripes: usize, holders: Holders) -> anyhow::Result<()> {
     print::line(format_args!(
         "\n{} cannot be read. If a missing server or disk can return, bring it back instead of taking these steps.",
         counted(stripes as u64, "stripe")
@@ -58,15 +46,8 @@ pub(super) async fn advise(
     print::line(
         "* Restore the files that you need from a backup or an older snapshot, before you delete a snapshot or a mirror runs again. Copy any that are still readable out of the cluster.",
     );
-    match holders {
-        Some(holders) => {
-            list_files(admin, &holders).await?;
-            list_snapshots(admin, &holders).await?;
-        }
-        None => print::line(
-            "* Remove the other files named above. Then delete the snapshots that show the lost data, including those of mirrors: okapifs snapshot delete --showing FILE",
-        ),
-    }
+    list_files(admin, &holders).await?;
+    list_snapshots(admin, &holders).await?;
     print::line(
         "* Run `okapifs check` again, because removing a file can add a snapshot to the history.\n",
     );
@@ -101,7 +82,7 @@ async fn list_snapshots(admin: &Admin, holders: &Holders) -> anyhow::Result<()> 
         "* Delete the snapshots that show the lost data. This also deletes their versions of all other files:",
     );
     let (volumes, mirrors) = (admin.volumes().await?, admin.mirrors().await?);
-    let protections = admin.protections().await?.unwrap_or_default();
+    let protections = admin.protections().await?;
     let mount = root_mount(&admin.status().await?).unwrap_or_else(|| "MOUNT".into());
     for (id, name) in &holders.snapshots {
         // A volume that was just deleted has taken its snapshots along.

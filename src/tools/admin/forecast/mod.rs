@@ -78,7 +78,7 @@ impl Forecast {
 async fn estimates(admin: &Admin, work: Work<'_>) -> anyhow::Result<Vec<Estimate>> {
     let (servers, placement) = (admin.status().await?.servers, admin.placement().await?);
     let outlooks = match work {
-        Work::Rewrite(..) => admin.outlook(&[]).await?.unwrap_or_default().volumes,
+        Work::Rewrite(..) => admin.outlook(&[]).await?.volumes,
         _ => Vec::new(),
     };
     let volumes = admin.volumes().await?.into_iter().filter_map(|volume| {

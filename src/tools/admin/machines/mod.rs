@@ -99,7 +99,7 @@ fn ambiguous(typed: &str, found: &[Machine<'_>]) -> anyhow::Error {
     anyhow!("{typed} matches several machines: name {}", any_of(&Vec::from_iter(each)))
 }
 
-/// Returns true for a dead node whose servers were removed before level 5.
+/// Returns true for a dead node whose servers were removed before the monitors recorded machines.
 fn has_lost_labels(machine: &Machine<'_>) -> bool {
     machine.entry.is_some_and(|entry| entry.is_node && entry.facts == Facts::default())
         && machine.servers.is_empty()
@@ -113,8 +113,7 @@ fn only_one<'a>(fleet: &Fleet, typed: &str, found: &[Machine<'a>]) -> anyhow::Re
         ([], _) => bail!("there is no machine {typed}: `okapifs machine list` shows all"),
         ([only], _) => {
             let is_exact = typed.starts_with(ID_PREFIX) || only.name == typed && only.id == typed;
-            let may_lack_labels =
-                fleet.may_lack_labels || fleet.machines().iter().any(has_lost_labels);
+            let may_lack_labels = fleet.machines().iter().any(has_lost_labels);
             ensure!(
                 is_exact || !may_lack_labels || !stopped.is_empty(),
                 "{typed} matches a running machine, but may have been another machine before: if you mean the running one, name {ID_PREFIX}{}",

@@ -1,5 +1,4 @@
-//! Resolves each kind of label for each destructive command, with and without the records of
-//! level 5.
+//! Resolves each kind of label for each destructive command.
 
 use super::*;
 use crate::types::ServerId;
@@ -24,7 +23,6 @@ fn three_machines() -> Fleet {
         reason_keys: BTreeSet::new(),
         registry: Registry::default(),
         own_id: "host2".to_owned(),
-        may_lack_labels: false,
     };
     (1..).zip(["admin", "host2", "host3"]).for_each(|(at, id)| join(&mut fleet, at, id));
     fleet
@@ -69,7 +67,7 @@ fn remove_third(fleet: &mut Fleet) {
     old.facts.former_labels = ["192.0.2.3".to_owned()].into();
 }
 
-fn remove_members_of_third_before_level_5(fleet: &mut Fleet) {
+fn remove_third_without_labels(fleet: &mut Fleet) {
     remove_third(fleet);
     *entry(fleet, "host3") = Entry { is_node: true, is_revoked: true, ..Entry::default() };
 }
@@ -123,7 +121,7 @@ const CASES: &[Case] = &[
     (replace_third, "id:host3-2", "host3-2", "yyyyyy"),
     (remove_third, "host3", "host3", "------"),
     (remove_third, "192.0.2.3", "", "------"),
-    (remove_members_of_third_before_level_5, "192.0.2.3", "", "------"),
+    (remove_third_without_labels, "192.0.2.3", "", "------"),
     (replace_first, "host1", "1", "y-yyy-"),
 ];
 
@@ -135,16 +133,6 @@ fn no_label_selects_another_machine() {
         let expected =
             Vec::from_iter(accepted.chars().map(|c| (c == 'y').then(|| meant.to_string())));
         assert_eq!(victims(&fleet, typed)[..], expected, "case {number}: {typed}");
-
-        for entry in fleet.registry.machines.values_mut() {
-            fleet.may_lack_labels |= entry.is_revoked;
-            *entry = Entry { is_revoked: entry.is_revoked, ..Entry::default() };
-        }
-        let harmed = victims(&fleet, typed);
-        assert!(
-            harmed.iter().flatten().all(|it| it == meant),
-            "level 4, case {number}: {harmed:?}"
-        );
     }
 }
 

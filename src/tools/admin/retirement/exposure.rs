@@ -8,7 +8,6 @@ use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::volumes::Volume;
 use crate::tools::admin::{Admin, tokens};
 use crate::types::StorageClass;
-use crate::types::level::MACHINES_LEVEL;
 use crate::wire::admin::listed;
 use crate::wire::lending;
 use crate::wire::machines::ID_PREFIX;
@@ -90,10 +89,6 @@ pub(super) async fn list(admin: &Admin, id: &str, held: &Inventory) -> anyhow::R
             ),
         );
     }
-    add(
-        admin.level() < MACHINES_LEVEL,
-        "Below compatibility level 5, the monitors cannot tell which tokens and mirrors it has: check `okapifs token list` and `okapifs status`.",
-    );
 
     let (now, mut valid) = (SystemClock::new().now(), tokens::all(admin).await?);
     valid.retain(|token| token.used.is_none() && token.expires >= now);

@@ -20,11 +20,10 @@ use super::machines::Target;
 use super::volumes::Volume;
 use super::{Admin, duties, summary, tokens};
 use crate::host::text::print;
-use crate::types::level::MACHINES_LEVEL;
 use crate::types::timing::SESSION_TIMEOUT;
 use crate::types::{MonitorRole, ServerChanges, ServerDuty, ServerState};
 use crate::wire::admin::{LACKS_SPACE, MonitorStatus, Request, Response, counted, listed};
-use crate::wire::machines::{ID_PREFIX, Liveness};
+use crate::wire::machines::Liveness;
 use crate::wire::mirrors::{self, Mirror};
 use crate::wire::registry::agent_of_machine;
 use crate::wire::trust::{self, ClientEntry, MemberKind};
@@ -148,12 +147,7 @@ impl<'a> Retirement<'a> {
         }
         done?;
         self.forget(mirrors).await?;
-        // Older monitors object to the drain until they notice that the servers are down.
-        let since = Instant::now();
-        while let Err(error) = self.drain(servers).await {
-            ensure!(since.elapsed() < STALL_TIMEOUT, error);
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        self.drain(servers).await?;
         self.wait_until_drained().await?;
         self.finish().await
     }
@@ -181,21 +175,13 @@ impl<'a> Retirement<'a> {
     /// Revokes the client and the agent, once the machine's mounts have saved their changes.
     async fn retire_node(&self) -> anyhow::Result<()> {
         self.wait_for_dead_mounts().await?;
-        let Inventory { client: Some(ClientEntry { name, revoked, .. }), mounts, .. } =
+        let Inventory { client: Some(ClientEntry { name, revoked, .. }), .. } =
             self.inventory().await?
         else {
             return Ok(());
         };
         if !revoked {
-            let request = match self.admin.level() >= MACHINES_LEVEL {
-                true => trust::Request::RetireClient { name },
-                false if mounts.is_empty() => trust::Request::RevokeClient { name },
-                false => bail!(
-                    "{} may have unsaved changes: unmount it (okapifs umount), then run this command again. `okapifs client revoke {ID_PREFIX}{name}` gives those changes up",
-                    listed(&mounts)
-                ),
-            };
-            self.admin.ask_trust(request).await?;
+            self.admin.ask_trust(trust::Request::RetireClient { name }).await?;
             print::line(format_args!("revoked the certificates of {}", self.id));
         }
         self.revoke(MemberKind::Agent, agent_of_machine(&self.id)).await

@@ -19,7 +19,7 @@ use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::raft::{Proof, Raft};
 use crate::monitor::store::StoreError;
-use crate::types::MonitorId;
+use crate::types::{Levels, MonitorId};
 
 /// How often the desired and actual memberships are compared.
 const TICK: Duration = Duration::from_millis(500);
@@ -120,7 +120,8 @@ async fn raise_level(peers: &Peers) -> Result<(), String> {
     let unreadable = |error: StoreError| error.to_string();
     let now = query::level(&*peers.store).map_err(unreadable)?;
     // This monitor's own level is an upper bound, which usually saves reading the others.
-    if peers.profile.program.level <= now {
+    // An unsupported level is left to the migration.
+    if !(Levels::OURS.oldest..peers.profile.program.level).contains(&now) {
         return Ok(());
     }
     let programs = query::programs(&*peers.store).map_err(unreadable)?;

@@ -8,7 +8,6 @@ use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
 use crate::monitor::service::vault::LOCKED;
-use crate::types::level::{ENCRYPTION_LEVEL, NEW_MASTER_KEY_LEVEL};
 use crate::types::{Errno, Ino, KeyId, OpSeq, Sealing, Secret, VolumeId};
 use crate::wire::admin::Request;
 use crate::wire::claims;
@@ -42,7 +41,7 @@ impl Leadership {
 
     pub(crate) async fn give_master_key(&self, to: &Identity) -> Result<Secret, Refusal> {
         let vault = &self.member.vault;
-        vault.is_wanted.store(query::level(&*self.store)? >= ENCRYPTION_LEVEL, Ordering::Relaxed);
+        vault.is_wanted.store(true, Ordering::Relaxed);
         let key = self.master_key().await;
         vault.is_wanted.store(false, Ordering::Relaxed);
         let Some(key) = key? else { return Err(Refusal::Malformed(self.why_no_key()?)) };
@@ -155,10 +154,6 @@ impl Leadership {
         } else if query::may_replace_master(read)? {
             "make a new key with `okapifs key save FILE`, which needs all voting monitors"
                 .to_owned()
-        } else if query::encrypted_volumes(read)?.is_empty() {
-            format!(
-                "upgrade all machines to level {NEW_MASTER_KEY_LEVEL}, and then make a new key with `okapifs key save FILE`"
-            )
         } else {
             return Ok(LOCKED.to_owned());
         };

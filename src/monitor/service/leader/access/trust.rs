@@ -18,7 +18,6 @@ use crate::monitor::namespace::records::Token;
 use crate::monitor::namespace::trust::{Fact, MemberKey, TrustAction, TrustOutcome, certificates};
 use crate::monitor::namespace::{containers, query};
 use crate::monitor::service::leader::Leadership;
-use crate::types::level::MACHINES_LEVEL;
 use crate::types::{ClientPolicy, IdRange, Ino, TokenGrant, TokenHash, TokenRole};
 use crate::wire::admin;
 use crate::wire::claims;
@@ -142,7 +141,7 @@ impl Leadership {
         let request = crypto::Request::from_der(request).map_err(malformed)?;
         let authority = self.authority()?;
         let action = TrustAction::Enroll { what, name, key: request.key_hash() };
-        let name = match self.submit_trust(None, self.on_behalf_of(by, action)?).await? {
+        let name = match self.submit_trust(None, Self::on_behalf_of(by, action)).await? {
             TrustOutcome::Enrolled { name } => name,
             TrustOutcome::Unknown => return Err(not_wanted()),
             other => return Err(unexpected(&other)),
@@ -157,23 +156,16 @@ impl Leadership {
         }))
     }
 
-    /// Wraps an action so that its new member or token is recorded for the caller's machine, if the
-    /// compatibility level allows it.
-    fn on_behalf_of(&self, by: &Identity, action: TrustAction) -> Result<TrustAction, Refusal> {
-        if query::level(&*self.store)? < MACHINES_LEVEL {
-            return Ok(action);
-        }
+    /// Wraps an action so that its new member or token is recorded for the caller's machine.
+    fn on_behalf_of(by: &Identity, action: TrustAction) -> TrustAction {
         let machine = if by.role == Role::Agent { machine_of_agent(&by.name) } else { &by.name };
-        Ok(TrustAction::By { machine: machine.to_owned(), action: Box::new(action) })
+        TrustAction::By { machine: machine.to_owned(), action: Box::new(action) }
     }
 
-    /// Records a fact about a machine, if the level allows.
+    /// Records a fact about a machine.
     pub(crate) async fn note_fact(&self, machine: &str, fact: Fact) -> Result<(), Refusal> {
-        if query::level(&*self.store)? >= MACHINES_LEVEL {
-            self.submit_trust(None, TrustAction::Note { machine: machine.to_owned(), fact })
-                .await?;
-        }
-        Ok(())
+        let note = TrustAction::Note { machine: machine.to_owned(), fact };
+        self.submit_trust(None, note).await.map(drop)
     }
 
     /// A new certificate for a member whose current one was verified, expired or not.
@@ -217,7 +209,6 @@ impl Leadership {
                 | Request::Enroll(_)
                 | Request::EnrollLent { .. }
                 | Request::AgentHeartbeat(_)
-                | Request::NodeHeartbeat(_)
                 | Request::AgentReport(_)
                 | Request::Agents
                 | Request::MoveServer { .. }
@@ -360,7 +351,7 @@ impl Leadership {
                 return self.wait_for_backups().await.map(|()| trust::Response::Done);
             }
         };
-        match self.submit_trust(id, self.on_behalf_of(by, action)?).await? {
+        match self.submit_trust(id, Self::on_behalf_of(by, action)).await? {
             TrustOutcome::Done => Ok(trust::Response::Done),
             TrustOutcome::Token { expires } => Ok(trust::Response::TokenAdded { expires }),
             TrustOutcome::Unknown => Err(Refusal::Malformed("there is no such token".to_owned())),
@@ -449,11 +440,8 @@ impl Leadership {
         text: &str,
     ) -> Result<(), Refusal> {
         log::info!("{name}: {text}");
-        if query::level(&*self.store)? >= kind.since() {
-            let (subject, text) = (name.to_owned(), text.to_owned());
-            self.submit(Action::AddEvent { kind, subject, text }).await?;
-        }
-        Ok(())
+        let (subject, text) = (name.to_owned(), text.to_owned());
+        self.submit(Action::AddEvent { kind, subject, text }).await.map(drop)
     }
 
     async fn submit_trust(

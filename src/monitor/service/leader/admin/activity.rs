@@ -12,7 +12,6 @@ use crate::monitor::namespace::query::{self, activity};
 use crate::monitor::service::group::restart::call_agent;
 use crate::monitor::service::leader::Leadership;
 use crate::monitor::service::origin::Origin;
-use crate::types::level::ACTIVITY_LEVEL;
 use crate::types::{LockRequest, SessionId};
 use crate::wire::activity::{
     Grouping, Inquiry, Mount, Process, ProcessState, REPORT_BYTES_MAX, Report, Request, Response,
@@ -28,10 +27,6 @@ const AGENT_TIMEOUT: Duration = Duration::from_millis(400);
 
 impl Leadership {
     pub(super) async fn serve_activity(&self, request: Request) -> Result<Response, Refusal> {
-        if query::level(&*self.store)? < ACTIVITY_LEVEL {
-            let why = "some mounts cannot report yet: see `okapifs status` for what to upgrade";
-            return Err(Refusal::Malformed(why.to_owned()));
-        }
         match request {
             Request::Lookup { dir, name } => {
                 Ok(Response::Entry(activity::entry(&*self.store, dir, &name)?))

@@ -47,7 +47,7 @@ impl Leadership {
             reasons,
             width: StatusWidth::from(root.ok_or(Refusal::NoLeader)?),
             level: query::level(&*self.store)?,
-            rise: rise(query::programs(&*self.store)?),
+            rise: rise(query::level(&*self.store)?, query::programs(&*self.store)?),
             monitors,
             servers: servers.into_iter().map(|server| server.status).collect(),
             clients: self.client_status(node)?,
@@ -329,8 +329,9 @@ impl Leadership {
 
 /// Returns the members that keep the compatibility level from rising, if others support a higher
 /// one.
-fn rise(programs: Vec<(String, Program)>) -> Option<RiseStatus> {
-    let to = programs.iter().map(|(_, program)| program.level).max()?;
+fn rise(level: u32, programs: Vec<(String, Program)>) -> Option<RiseStatus> {
+    // After a migration, the records of absent members are below the cluster's level.
+    let to = programs.iter().map(|(_, program)| program.level).max().filter(|to| *to > level)?;
     let behind = programs.into_iter().filter(|(_, program)| program.level < to);
     let words = |(name, Program { release, level }): (String, Program)| {
         format!("{name} ({release}, goes up to level {level})")
@@ -346,9 +347,13 @@ mod tests {
     #[test]
     fn a_level_rise_waits_for_the_members_with_an_older_release() {
         let runs =
-            |name: &str, level| (name.to_owned(), Program { release: "0.3.0".to_owned(), level });
-        assert_eq!(rise(vec![runs("a", 2), runs("b", 2)]), None);
-        let waits_for = vec!["b (0.3.0, goes up to level 1)".to_owned()];
-        assert_eq!(rise(vec![runs("a", 2), runs("b", 1)]), Some(RiseStatus { to: 2, waits_for }));
+            |name: &str, level| (name.to_owned(), Program { release: "0.4.0".to_owned(), level });
+        assert_eq!(rise(6, vec![runs("a", 7), runs("b", 7)]), None);
+        assert_eq!(rise(7, vec![runs("a", 7), runs("b", 6)]), None);
+        let waits_for = vec!["b (0.4.0, goes up to level 6)".to_owned()];
+        assert_eq!(
+            rise(6, vec![runs("a", 7), runs("b", 6)]),
+            Some(RiseStatus { to: 7, waits_for })
+        );
     }
 }

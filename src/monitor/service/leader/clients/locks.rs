@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::monitor::namespace::{locks, query};
+use crate::monitor::namespace::locks;
 use crate::monitor::service::leader::state::lock_queues::Owner;
 use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::StoreError;
-use crate::types::level::LOCK_CHECK_LEVEL;
 use crate::types::{Errno, Ino, LockRequest, SessionId};
 use crate::wire::encode;
 use crate::wire::locks::{Awaited, Forgotten, LockWait, SetLock, WAITS_MAX};
@@ -115,9 +114,6 @@ impl Leadership {
         let ino = lock.request.ino;
         {
             let mut state = self.state.lock();
-            if is_done && lock.request.mode.is_some() {
-                state.last_lockers.locked(ino, session);
-            }
             if let Some(ticket) = lock.ticket {
                 state.lock_queues.tried(session, ino, ticket, is_done);
             }
@@ -126,17 +122,6 @@ impl Leadership {
             }
         }
         self.wake_or_complain(&[ino]);
-    }
-
-    /// Answers which session apart from `asker` has last taken a lock on each of these files.
-    pub(crate) async fn last_lockers(
-        &self,
-        asker: SessionId,
-        inos: &[Ino],
-    ) -> Result<Response, Refusal> {
-        self.confirm_leadership().await?;
-        let lockers = &self.state.lock().last_lockers;
-        Ok(Response::LastLockers(inos.iter().map(|ino| lockers.other_than(*ino, asker)).collect()))
     }
 
     /// Removes a session from the queues, because it has ended or has a new process.
@@ -227,7 +212,7 @@ impl Leadership {
         holders.sort_unstable();
         holders.dedup();
         holders.retain(|holder| *holder != session);
-        if holders.is_empty() || query::level(&*self.store)? < LOCK_CHECK_LEVEL {
+        if holders.is_empty() {
             return Ok(());
         }
         let ino = request.ino;

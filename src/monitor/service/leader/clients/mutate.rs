@@ -26,7 +26,6 @@ use crate::monitor::namespace::command::{Outcome, Proposal, Removal};
 use crate::monitor::namespace::{grants, query};
 use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, room};
-use crate::types::level::CLONE_VERSION_LEVEL;
 use crate::types::{Errno, FileKind, Ino, SessionId};
 use crate::wire::activity::Source;
 use crate::wire::deferred_ops::DeferredOp;
@@ -267,10 +266,7 @@ impl Leadership {
             self.state.lock().sessions.committed(session, volume, self.clock.monotonic());
         }
         let (mut left, written) = (left_by(op, &reply), op.written());
-        if reply.is_ok()
-            && !written.is_empty()
-            && query::level(&*self.store)? >= CLONE_VERSION_LEVEL
-        {
+        if reply.is_ok() && !written.is_empty() {
             // A new lease would cost the file's next writer a recall, so only renew existing ones.
             let leases = &self.state.lock().leases;
             left.extend(written.into_iter().filter(|ino| leases.is_held_by(session, *ino)));

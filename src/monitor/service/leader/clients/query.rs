@@ -13,7 +13,6 @@ use super::turn::Turn;
 use crate::monitor::namespace::{grants, query};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::{Read, StoreError};
-use crate::types::level::COMMON_LEVEL;
 use crate::types::{Errno, FileKind, Ino, LeaseStamp, SessionId};
 use crate::wire::leases::{Aftermath, Leased, names_told_by, told_of};
 use crate::wire::metadata::{Refusal, Response};
@@ -166,7 +165,7 @@ impl Leadership {
         let told = told_of(query, &answer);
         let touched = || grants::touched_by_query(&*self.store, query);
         let unleased = self.lease(session, told, &held, touched, since)?;
-        let common = self.common(session, names_told_by(query, &answer))?;
+        let common = self.common(session, names_told_by(query, &answer));
         Ok((answer, unleased, common))
     }
 
@@ -193,22 +192,17 @@ impl Leadership {
         let touched = || grants::guarded(&*self.store, left);
         let except = self.lease(session, told, &held, touched, since)?;
         let directories = attrs.iter().filter(|attr| attr.kind == FileKind::Directory);
-        let common = self.common(session, directories.map(|attr| attr.ino).collect())?;
+        let common = self.common(session, directories.map(|attr| attr.ino).collect());
         let stamp = self.state.lock().leases.now();
         Ok((Aftermath { attrs, leased: Leased { stamp, except } }, common))
     }
 
     /// Returns the directories on which other sessions have leases too. Call this after granting
     /// the session's own leases, so that one of two concurrent sessions learns of the other.
-    fn common(&self, session: SessionId, mut directories: Vec<Ino>) -> Result<Vec<Ino>, Refusal> {
-        {
-            let state = self.state.lock();
-            directories.retain(|ino| state.leases.is_common(session, *ino));
-        }
-        if !directories.is_empty() && query::level(&*self.store)? < COMMON_LEVEL {
-            directories.clear();
-        }
-        Ok(directories)
+    fn common(&self, session: SessionId, mut directories: Vec<Ino>) -> Vec<Ino> {
+        let state = self.state.lock();
+        directories.retain(|ino| state.leases.is_common(session, *ino));
+        directories
     }
 
     /// Grants leases on the inodes in `told`, which were read at `since` or later, except those

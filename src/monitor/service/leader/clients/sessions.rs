@@ -16,7 +16,6 @@ use crate::monitor::service::leader::state::sessions::{Renewal, Wanted};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::monitor::store::StoreError;
-use crate::types::level::SHORT_TERM_LEVEL;
 use crate::types::limits::NAME_MAX;
 use crate::types::timing::GRANT_TERM;
 use crate::types::{Ino, LeaseStamp, SessionId, Slot, SlotSeq, VolumeId};
@@ -79,11 +78,9 @@ impl Leadership {
             return Err(Refusal::Malformed(format!("more than {PINS_MAX} pins at a time")));
         }
         self.check_open(caller, session).await?;
-        // At a lower level the session cannot be detached, so all changes would wait for it.
-        let may_postpone = more && query::level(&*self.store)? >= SHORT_TERM_LEVEL;
         {
             let mut state = self.state.lock();
-            if may_postpone {
+            if more {
                 state.sessions.postpone_eviction(session, self.clock.monotonic());
             }
             let detached = state.sessions.detached().get(&session).copied();
@@ -286,10 +283,7 @@ impl Leadership {
 
     /// Detaches the sessions whose shared leases have lapsed while a change waits for them. Returns
     /// the time until the next one may lapse.
-    pub(crate) fn detach_lapsed(&self) -> Result<Option<Duration>, StoreError> {
-        if query::level(&*self.store)? < SHORT_TERM_LEVEL {
-            return Ok(None);
-        }
+    pub(crate) fn detach_lapsed(&self) -> Option<Duration> {
         let (now, mut state) = (self.clock.monotonic(), self.state.lock());
         let stamp = state.leases.now();
         for session in state.sessions.detach_lapsed(now, stamp) {
@@ -299,7 +293,7 @@ impl Leadership {
             state.callers.remove(&session);
             self.changed.wake_all();
         }
-        Ok(state.sessions.next_lapse().map(|lapse| lapse.saturating_sub(now)))
+        state.sessions.next_lapse().map(|lapse| lapse.saturating_sub(now))
     }
 
     /// Ends a session: whatever it held is free afterwards.

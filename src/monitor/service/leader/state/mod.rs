@@ -10,7 +10,6 @@ pub(crate) mod events;
 pub(crate) mod evicted;
 pub(crate) mod giving_way;
 pub(crate) mod grant_queues;
-pub(crate) mod last_lockers;
 pub(crate) mod loads;
 pub(crate) mod lock_checks;
 pub(crate) mod lock_queues;
@@ -38,7 +37,6 @@ use self::credits::Room;
 use self::deletions::Deletions;
 use self::events::EventLog;
 use self::grant_queues::GrantQueues;
-use self::last_lockers::LastLockers;
 use self::loads::Loads;
 use self::lock_checks::LockChecks;
 use self::lock_queues::LockQueues;
@@ -52,7 +50,7 @@ use self::snapshot_reads::SnapshotReads;
 use self::standby::Replacements;
 use self::walks::Walks;
 use crate::monitor::leases::Leases;
-use crate::monitor::namespace::{locks, query};
+use crate::monitor::namespace::query;
 use crate::monitor::service::origin::{Origin, OriginId};
 use crate::monitor::store::{Store, StoreError};
 use crate::types::{Epoch, ServerId, SessionId, TicketKey};
@@ -69,7 +67,6 @@ pub(crate) struct State {
     pub(crate) lock_conflicts: Contended,
     pub(crate) lock_queues: LockQueues,
     pub(crate) lock_checks: LockChecks,
-    pub(crate) last_lockers: LastLockers,
     pub(crate) grant_queues: GrantQueues,
     pub(crate) servers: Servers,
     /// The last result of [`Self::room`].
@@ -129,10 +126,6 @@ impl State {
         for (id, _) in janitors {
             sessions.opened(id, now);
         }
-        let mut last_lockers = LastLockers::default();
-        for (ino, holder) in locks::delegations(store)? {
-            last_lockers.locked(ino, holder);
-        }
         let event_log = EventLog::for_new_leader(&query::events(store, 0)?);
         Ok(Self {
             sessions,
@@ -143,7 +136,6 @@ impl State {
             lock_queues: LockQueues::default(),
             lock_checks: LockChecks::default(),
             lock_conflicts: Contended::default(),
-            last_lockers,
             grant_queues: GrantQueues::default(),
             servers,
             room: None,

@@ -8,7 +8,6 @@ use crate::monitor::service::leader::Leadership;
 use crate::monitor::service::leader::state::backups::{COPIES_MIN, Duty};
 use crate::monitor::service::origin::Origin;
 use crate::types::ServerId;
-use crate::types::level::RECOVERY_LEVEL;
 use crate::wire::backup::{Ask, Turn};
 use crate::wire::metadata::{Refusal, Response};
 
@@ -48,9 +47,6 @@ impl Leadership {
     /// Waits until the backups have all changes so far. A command that takes rights away calls
     /// this, so that a recovery cannot bring them back.
     pub(crate) async fn wait_for_backups(&self) -> Result<(), Refusal> {
-        if query::level(&*self.store)? < RECOVERY_LEVEL {
-            return Ok(());
-        }
         let state = query::op_seq(&*self.store)?;
         let have =
             || Ok(self.state.lock().backups.have(state, self.clock.monotonic()).then_some(()));

@@ -12,7 +12,6 @@ use crate::monitor::service::leader::Leadership;
 use crate::monitor::service::leader::admin::health;
 use crate::monitor::service::leader::state::deletions::Order;
 use crate::monitor::service::leader::state::servers::ORDERS_MAX;
-use crate::types::level::RECOVERY_LEVEL;
 use crate::types::{OpSeq, ServerId, ShardIndex, StripeId};
 use crate::wire::metadata::Refusal;
 use crate::wire::servers::Usage;
@@ -30,7 +29,7 @@ struct Doomed {
 
 impl Leadership {
     /// Returns the shards that a server must delete now. Also returns the latest command that
-    /// ordered one of these deletions, if servers record it at this compatibility level.
+    /// ordered one of these deletions.
     pub(super) async fn to_delete(
         &self,
         server: ServerId,
@@ -47,7 +46,7 @@ impl Leadership {
             doomed.retain(|one| one.is_copy || one.by <= released);
         }
         let mut latest = None;
-        if !doomed.is_empty() && query::level(&*self.store)? >= RECOVERY_LEVEL {
+        if !doomed.is_empty() {
             let (now, backups) = (self.clock.monotonic(), &mut self.state.lock().backups);
             doomed.retain(|one| backups.may_delete(one.by, is_short, now));
             latest = doomed.iter().map(|one| one.by).max();

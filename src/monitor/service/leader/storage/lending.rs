@@ -5,7 +5,6 @@ use crate::crypto::Identity;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
-use crate::types::level::LENDING_LEVEL;
 use crate::types::{ServerChanges, ServerDuty, StorageClass, VolumeId};
 use crate::wire::lending::{self, Away, Lending};
 use crate::wire::metadata::{Refusal, Response};
@@ -19,9 +18,6 @@ impl Leadership {
         by: &Identity,
         request: &[u8],
     ) -> Result<Response, Refusal> {
-        if query::level(&*self.store)? < LENDING_LEVEL {
-            return Err(Refusal::Forbidden);
-        }
         let policy = self.policy_of(&by.name)?;
         if policy.read_only || !policy.subtree.is_empty() {
             return Err(Refusal::Malformed(format!(

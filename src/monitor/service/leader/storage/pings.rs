@@ -7,11 +7,9 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::env::sometimes;
-use crate::monitor::namespace::query;
 use crate::monitor::service::group::ping::{PING_TIMEOUT, ping};
 use crate::monitor::service::leader::Leadership;
 use crate::monitor::service::leader::state::servers::{Doubt, Round};
-use crate::types::level::PING_LEVEL;
 use crate::types::{MonitorId, ServerState};
 use crate::wire::machines::Machine;
 use crate::wire::metadata::Refusal;
@@ -57,9 +55,9 @@ impl Leadership {
         }
     }
 
-    /// Returns the witnesses of each round, or nothing if other monitors cannot be asked.
+    /// Returns the witnesses of each round.
     fn choose_witnesses(&self, rounds: &[Round]) -> Result<Vec<Witnesses>, Refusal> {
-        if rounds.is_empty() || query::level(&*self.store)? < PING_LEVEL {
+        if rounds.is_empty() {
             return Ok(Vec::new());
         }
         let members = self.members("")?;

@@ -22,28 +22,15 @@ use crate::wire::admin::Request;
 #[test]
 fn a_withheld_deletion_does_not_block_a_rebuild() {
     simulate(async || {
-        let cluster = &after_a_failed_move(None).await;
+        let cluster = &after_a_failed_move().await;
         wait_until_healthy(cluster).await;
         allow_deleting(cluster).await;
     });
 }
 
-#[test]
-fn below_level_5_status_says_that_a_withheld_deletion_blocks_a_rebuild() {
-    simulate(async || {
-        let cluster = &after_a_failed_move(Some(4)).await;
-        wait_for_status(cluster, "the remedy is named", |status| {
-            let mut blocked = status.reasons.iter().filter(|why| why.contains("cannot be rebuilt"));
-            blocked.any(|why| why.contains("allow-deleting server-4"))
-        })
-        .await;
-        allow_deleting(cluster).await;
-    });
-}
-
 /// Returns a recovered cluster in which server-3 has died after a move to server-4 has failed.
-async fn after_a_failed_move(held_level: Option<u32>) -> Cluster {
-    let mut cluster = start(Shape { spare_servers: 1, held_level, ..Shape::SMALL }).await;
+async fn after_a_failed_move() -> Cluster {
+    let mut cluster = start(Shape { spare_servers: 1, ..Shape::SMALL }).await;
     let spare = Host::new("monitor-91", 91, &cluster.dir);
     cluster.hosts.push(Arc::clone(&spare));
     Files::on(&cluster, 1).fill("file", 100_000).await;

@@ -1,0 +1,93 @@
+//! Tests that this program refuses to upgrade a running cluster from before the previous release,
+//! and that both ways in its message work.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::process::Command;
+
+use crate::common::cluster::{Cluster, DETECTION, OKAPIFS, pids_in, send, success, text};
+use crate::common::daemons::Mount;
+use crate::common::releases::{
+    LEVEL, PREVIOUS_LEVEL, previous_program, released_program, upgrade_machine, wait_for_level,
+};
+use crate::common::runner::tests;
+use crate::common::wait_for;
+
+tests![
+    it_is_upgraded_by_way_of_the_previous_release,
+    it_is_stopped_and_migrated,
+    a_new_monitor_does_not_start_beside_it,
+];
+
+/// Returns a cluster of 0.3.0 with an open file, after each kind of upgrade has been refused.
+fn after_refusals() -> (Cluster, File) {
+    let cluster = Cluster::of_release(&released_program("c3197f61"));
+    let mut file = File::create(cluster.mnt().join("log")).expect("created");
+    file.write_all(b"before\n").expect("written");
+    let (mount, processes) = (Mount::of(&cluster, &cluster.mnt()), pids_in(cluster.scratch()));
+    let refuses = |command: &mut Command| {
+        let output = command.output().expect("it can be run");
+        let said = text(&output);
+        assert!(!output.status.success(), "{said}");
+        assert!(said.contains("runs at level 5. Upgrade it to 0.4.0 first"), "{said}");
+    };
+    let preinst = Path::new(env!("CARGO_MANIFEST_DIR")).join(".ci/debian/preinst");
+    let path = format!("{}:/usr/bin:/bin", cluster.scratch().display());
+    let mut package = Command::new("sh");
+    package.arg(preinst).arg("upgrade").env("PATH", path).env("OKAPIFS_CLUSTER", cluster.root());
+    refuses(&mut package);
+
+    cluster.install(|path| fs::copy(OKAPIFS, path).map(drop));
+    refuses(Command::new(cluster.scratch().join("okapifs")).arg("upgrade").arg(cluster.root()));
+    let after = pids_in(cluster.scratch());
+    assert!(processes.iter().all(|pid| after.contains(pid)), "{processes:?}, then {after:?}");
+
+    let daemon = mount.daemon();
+    send(daemon, libc::SIGUSR2);
+    wait_for("the new daemon gives up", DETECTION, || {
+        cluster.mount_log().contains("no process took over").then_some(())
+    });
+    assert_eq!(mount.daemon(), daemon);
+    file.write_all(b"after\n").expect("written");
+    (cluster, file)
+}
+
+fn assert_whole(cluster: &Cluster) {
+    assert_eq!(fs::read_to_string(cluster.mnt().join("log")).expect("read"), "before\nafter\n");
+    cluster.wait_healthy();
+    cluster.assert_clean();
+}
+
+fn it_is_upgraded_by_way_of_the_previous_release() {
+    let (cluster, file) = after_refusals();
+    for (program, level) in [(previous_program(), PREVIOUS_LEVEL), (OKAPIFS.into(), LEVEL)] {
+        cluster.install_program(&program);
+        upgrade_machine(&cluster, level);
+    }
+    file.sync_all().expect("no write has failed");
+    assert_whole(&cluster);
+}
+
+fn it_is_stopped_and_migrated() {
+    let (cluster, file) = after_refusals();
+    drop(file);
+    cluster.down();
+    success(Command::new(cluster.scratch().join("okapifs")).arg("upgrade").arg(cluster.root()));
+    cluster.up();
+    wait_for_level(&cluster, LEVEL);
+    assert_whole(&cluster);
+}
+
+/// The agent restarts a monitor from an executable that was replaced by hand.
+fn a_new_monitor_does_not_start_beside_it() {
+    let (cluster, file) = after_refusals();
+    send(cluster.unit_pid("monitor-3"), libc::SIGTERM);
+    wait_for("the monitor names an older process", DETECTION, || {
+        let log = fs::read_to_string(cluster.root().join("logs/monitor-3.log")).ok()?;
+        log.contains("older okapifs").then_some(())
+    });
+    file.sync_all().expect("the other monitors still serve");
+    cluster.install_program(&released_program("c3197f61"));
+    assert_whole(&cluster);
+}
