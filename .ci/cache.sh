@@ -44,7 +44,7 @@ remove_stale_builds() {
     local origin="$source_hash $PWD" profile
     if [ -d "$CARGO_TARGET_DIR" ] && ! grep -qsxF "$origin" "$cache/origin"; then
         for profile in dev release dist; do
-            cargo clean --locked --quiet --package okapifs --profile "$profile"
+            cargo clean --locked --quiet --workspace --profile "$profile"
         done
     fi
     echo "$origin" > "$cache/origin"

@@ -84,13 +84,13 @@ built() {
     sed -n "s/^$1 //p" "$work/built"
 }
 
-# unit_tests FILTER [LAUNCHER]...: fails if the filter matches no test, which the runner would accept.
+# unit_tests CRATE FILTER [LAUNCHER]...: fails if the filter matches no test, which the runner would accept.
 unit_tests() {
-    if ! "$(built lib:okapifs)" --list "$1" | grep ': test$' > /dev/null; then
-        echo "no unit test matches $1: correct the filter in $0" >&2
+    if ! "$(built "lib:okapifs_$1")" --list "$2" | grep ': test$' > /dev/null; then
+        echo "no unit test of $1 matches $2: correct the filter in $0" >&2
         return 1
     fi
-    "${@:2}" "$(built lib:okapifs)" --nocapture "$1"
+    "${@:3}" "$(built "lib:okapifs_$1")" --nocapture "$2"
 }
 
 # seeds COUNT: prints a range that follows from the source, so that a failure can be repeated.

@@ -2,7 +2,7 @@
 //! much `diff` and `du` delay the changes of another client.
 //!
 //! ```text
-//! cargo bench --bench backups -- --files 1000000
+//! cargo bench -p okapifs --bench backups -- --files 1000000
 //! ```
 //!
 //! The benchmark creates a cluster on this machine, with 1,000 files in each directory. One file in

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! okapifs up DIR --mount A --mount B --detach
-//! cargo bench --bench costs -- DIR A B
+//! cargo bench -p okapifs --bench costs -- DIR A B
 //! ```
 //!
 //! Other load on the machine affects these costs far less than it affects throughput, so they

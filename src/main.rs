@@ -1,13 +1,13 @@
-//! The entry point of the `okapifs` binary. The implementation is in [`okapifs::cli`].
+//! The entry point of the `okapifs` binary. The implementation is in [`okapifs_cli`].
 
 use std::process::ExitCode;
 
-use okapifs::env::system::allocator::Allocator;
+use okapifs_runtime::system::allocator::Allocator;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
     Allocator::refuse_huge_pages();
-    okapifs::cli::main()
+    okapifs_cli::main()
 }

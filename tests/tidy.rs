@@ -5,91 +5,24 @@ mod circles;
 #[path = "tidy/manual.rs"]
 mod manual;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The layers that nearly every folder builds on, from the bottom up.
-const BASE: [&str; 5] = ["types", "codec", "crypto", "wire", "env"];
-
-/// The layers of `src/`: a folder may import only the layers in its row, where `base` stands for
-/// all of [`BASE`]. Monitors, servers and clients never import one another: they meet in `wire`.
-/// The folders in `host/` and `tools/` are layers of their own, and so is `node/mount/`.
-const LAYERS: &[(&str, &str)] = &[
-    ("types", ""),
-    ("codec", "types"),
-    ("crypto", "types"),
-    ("wire", "types"),
-    ("env", "types codec crypto wire"),
-    ("monitor", "base"),
-    ("server", "base"),
-    ("client", "base"),
-    ("fuse", "base client"),
-    ("agent", "base"),
-    ("recover", "base monitor server"),
-    ("rescue", "base monitor server"),
-    ("restore", "types wire env"),
-    ("text", "types wire env"),
-    ("config", "base agent text"),
-    ("admin", "base agent restore text config"),
-    ("survey", "base text config admin"),
-    ("mirror", "base fuse text config admin survey"),
-    ("metrics", "base monitor config admin"),
-    ("mount", "base client fuse agent text config"),
-    (
-        "node",
-        "base monitor server client fuse agent recover text config admin mirror metrics mount",
-    ),
-    ("activity", "base fuse text config admin mount"),
-    ("watch", "base text survey"),
-    ("containers", "base fuse agent text config admin mount node"),
-    ("sim", "base monitor server client agent recover config admin node mount activity"),
-    ("gui", "base fuse restore config admin survey metrics activity"),
-    (
-        "cli",
-        "base server fuse agent recover rescue restore text config admin survey mirror metrics mount activity watch node containers gui",
-    ),
-];
-
-/// Crates that only one place may name, so that there is one place to change when they are
-/// replaced.
+/// Dependencies that only a part of their crate may name, so that there is one place to change when
+/// they are replaced.
 const AT_HOME: &[(&str, &[&str])] = &[
     ("openraft", &["monitor/raft"]),
     ("fjall", &["monitor/store/"]),
-    ("fuser", &["fuse/"]),
-    // The core has typed errors. The layers above it only add context to an error and print it.
-    (
-        "anyhow",
-        &[
-            "host/agent/daemon.rs",
-            "host/text/",
-            "host/config/",
-            "tools/admin/",
-            "tools/survey/",
-            "tools/mirror/",
-            "tools/activity/",
-            "tools/watch/",
-            "tools/metrics/",
-            "node/mount/",
-            "node/",
-            "containers/",
-            "gui/",
-            "sim/",
-            "cli/",
-        ],
-    ),
-    ("clap", &["host/agent/daemon.rs", "cli/"]),
-    ("indicatif", &["host/text/", "tools/admin/check.rs", "cli/"]),
-    ("reed_solomon_erasure", &["codec/"]),
-    ("axum", &["gui/", "containers/"]),
-    ("tonic", &["containers/csi/", "containers/kubernetes/"]),
-    ("kube", &["containers/kubernetes/"]),
-    ("tower_http", &["gui/"]),
-    ("aes_siv", &["crypto/"]),
-    ("rcgen", &["crypto/"]),
+    ("clap", &["agent/daemon.rs", "cli/"]),
+    ("indicatif", &["text/", "tools/admin/check.rs", "cli/"]),
+    ("reed_solomon_erasure", &["protocol/codec/"]),
+    ("aes_siv", &["protocol/crypto/"]),
+    ("rcgen", &["protocol/crypto/"]),
 ];
 
 const LINES_MAX: usize = 900;
+const TESTING: &str = r#"#[cfg(any(test, feature = "testing"))]"#;
 
 /// A source file: its path below `src/`, and its text.
 struct Source {
@@ -98,21 +31,17 @@ struct Source {
 }
 
 impl Source {
-    /// Returns its layer, or `None` for a file that only lists layers, such as `lib.rs`.
-    fn layer(&self) -> Option<&str> {
-        match Vec::from_iter(self.path.split('/'))[..] {
-            [_] | ["host" | "tools", "mod.rs"] => None,
-            ["host" | "tools", inner, ..] | ["node", inner @ "mount", ..] => Some(inner),
-            [top, ..] => Some(top),
-            [] => unreachable!("a path has a part"),
-        }
+    fn crate_name(&self) -> &str {
+        self.path.split('/').next().expect("a path has a part")
     }
 
     /// Lines of code that are not tests.
     fn shipped_code(&self) -> impl Iterator<Item = (usize, &str)> {
         let is_test = self.path.ends_with("tests.rs");
         let lines = self.code().filter(move |_| !is_test);
-        lines.take_while(|(_, line)| line.trim() != "#[cfg(test)]")
+        lines.take_while(|(_, line)| {
+            !line.trim().starts_with("#[cfg(test)]") && !line.contains(TESTING)
+        })
     }
 
     /// Lines of code: comments are left out, so that they may talk about anything.
@@ -153,32 +82,6 @@ fn none(problems: Vec<String>) {
     assert!(problems.is_empty(), "\n{}\n", problems.join("\n"));
 }
 
-/// The names that follow `crate::` in a line, those in braces included.
-fn imported(line: &str) -> Vec<String> {
-    let mut names = Vec::new();
-    for (at, _) in line.match_indices("crate::") {
-        // `$crate::` and `other_crate::` are something else.
-        if line[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_' || c == '$') {
-            continue;
-        }
-        names.extend(layers_in(&line[at + "crate::".len()..]));
-    }
-    names.retain(|name| !name.is_empty());
-    names
-}
-
-/// Returns the first name of each path in a `use` tree, or the second where the first is a group.
-fn layers_in(tree: &str) -> Vec<String> {
-    if let Some(list) = tree.strip_prefix('{') {
-        return top_level(list).into_iter().flat_map(layers_in).collect();
-    }
-    match tree.trim().split_once("::") {
-        Some(("host" | "tools", rest)) => layers_in(rest),
-        Some(("node", rest)) if first_name(rest) == "mount" => layers_in(rest),
-        _ => vec![first_name(tree)],
-    }
-}
-
 /// The parts between commas of `{a::{b, c}, d}` that are not in inner braces.
 fn top_level(group: &str) -> Vec<&str> {
     let (mut depth, mut start, mut parts) = (0, 0, Vec::new());
@@ -200,55 +103,10 @@ fn top_level(group: &str) -> Vec<&str> {
     parts
 }
 
-fn first_name(path: &str) -> String {
-    let is_name = |c: &char| c.is_alphanumeric() || *c == '_';
-    path.trim().chars().take_while(is_name).collect()
-}
-
-#[test]
-fn imports_are_read_as_rust_reads_them() {
-    assert_eq!(imported("use crate::types::Ino;"), ["types"]);
-    assert_eq!(imported("use crate::{wire::{self, admin}, types};"), ["wire", "types"]);
-    assert_eq!(imported("    crate::env::x(crate::wire::y)"), ["env", "wire"]);
-    assert_eq!(
-        imported("crate::{host::{text, agent}, node::mount::a, node::b}"),
-        ["text", "agent", "mount", "node"]
-    );
-    assert!(imported("$crate::types").is_empty());
-}
-
-#[test]
-fn a_layer_imports_only_lower_layers() {
-    let table: BTreeMap<_, _> = LAYERS.iter().copied().collect();
-    let mut problems = Vec::new();
-    for source in sources() {
-        let Some(layer) = source.layer() else {
-            continue;
-        };
-        let Some(allowed) = table.get(layer) else {
-            problems.push(format!("src/{layer} is in no layer; add it to the table"));
-            continue;
-        };
-        for (number, line) in source.code() {
-            for name in imported(line) {
-                let is_layer = table.contains_key(name.as_str());
-                let is_base = BASE.contains(&name.as_str());
-                let is_allowed =
-                    allowed.split(' ').any(|one| one == name || one == "base" && is_base);
-                if is_layer && name != layer && !is_allowed {
-                    let path = &source.path;
-                    problems.push(format!("src/{path}:{number}: {layer} imports {name}"));
-                }
-            }
-        }
-    }
-    none(problems);
-}
-
 #[test]
 fn servers_know_nothing_of_the_keys_of_volumes() {
     let mut problems = Vec::new();
-    for source in sources().into_iter().filter(|source| source.layer() == Some("server")) {
+    for source in sources().into_iter().filter(|source| source.crate_name() == "server") {
         let names_one = |line: &str| {
             ["crypto::volume", "volume::", "Secret"].iter().any(|name| line.contains(name))
         };
@@ -295,8 +153,8 @@ fn log_messages_await_nothing() {
 
 /// A task or thread that starts elsewhere would outlive its simulated process, and see real disks.
 #[test]
-fn simulated_code_starts_tasks_and_threads_through_env() {
-    let simulated = ["monitor/", "server/", "client/", "env/system/rpc/", "env/system/monitors/"];
+fn simulated_code_starts_tasks_and_threads_through_the_runtime() {
+    let simulated = ["monitor/", "server/", "client/", "runtime/net/rpc/", "runtime/net/monitors/"];
     // The simulator replaces the on-disk store.
     let exempt = ["monitor/store/", "/tests/", "/fake.rs"];
     let direct =
@@ -308,14 +166,12 @@ fn simulated_code_starts_tasks_and_threads_through_env() {
             && !exempt.iter().any(|part| path.contains(part))
         {
             let is_direct = |line: &str| {
-                !line.contains("env::") && direct.iter().any(|name| line.contains(name))
+                !line.contains("okapifs_runtime::") && direct.iter().any(|name| line.contains(name))
             };
             let found = source.shipped_code().filter(|(_, line)| is_direct(line));
-            problems.extend(
-                found.map(|(number, _)| {
-                    format!("src/{path}:{number}: use env::task or env::worker")
-                }),
-            );
+            problems.extend(found.map(|(number, _)| {
+                format!("src/{path}:{number}: use runtime::task or runtime::worker")
+            }));
         }
     }
     none(problems);
@@ -326,7 +182,7 @@ fn the_client_uses_only_locks_whose_order_is_checked() {
     let mut problems = Vec::new();
     for source in sources() {
         let path = &source.path;
-        if source.layer() == Some("client") && path != "client/mutex.rs" {
+        if source.crate_name() == "client" && path != "client/mutex.rs" {
             let found = source.code().filter(|(_, line)| {
                 let names_lock = line.contains("Mutex") || line.contains("RwLock");
                 line.contains("parking_lot") || line.contains("std::sync") && names_lock
@@ -341,7 +197,7 @@ fn the_client_uses_only_locks_whose_order_is_checked() {
 fn one_file_knows_the_encoder() {
     let mut problems = Vec::new();
     for source in sources() {
-        if source.path == "wire/codec.rs" {
+        if source.path == "protocol/wire/codec.rs" {
             continue;
         }
         for (number, line) in source.code() {
@@ -415,7 +271,7 @@ fn only_migrations_and_their_tests_name_older_releases() {
         "docs/upgrading.md",
         "CHANGELOG.md",
     ];
-    let oldest = okapifs::types::Levels::OURS.oldest;
+    let oldest = okapifs_protocol::types::Levels::OURS.oldest;
     // Version 0.N.0 introduced level N + 2.
     let mut names = Vec::from_iter((1..oldest - 2).map(|minor| format!("0.{minor}.0")));
     for prefix in ["level ", "levels ", "level_", "level(", "level: some(", "held_at("] {
@@ -437,6 +293,39 @@ fn only_migrations_and_their_tests_name_older_releases() {
                 || text[at + name.len()..].starts_with(|c: char| c.is_ascii_digit());
             if !is_in_a_number {
                 problems.push(format!("{path}:{}: {name}", text[..=at].lines().count()));
+            }
+        }
+    }
+    none(problems);
+}
+
+/// The compiler reports no dead code among public items.
+#[test]
+fn public_functions_and_constants_are_used_by_another_crate() {
+    let (sources, mut files) = (sources(), Vec::new());
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    ["tests", "benches"].iter().for_each(|dir| collect(&root.join(dir), &mut files));
+    let read = |file| fs::read_to_string(file).expect("source files are text");
+    let outside = Source { path: "tests".to_owned(), text: files.iter().map(read).collect() };
+    let words = |line| str::split(line, |c: char| !c.is_alphanumeric() && c != '_');
+    let mut users = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for source in sources.iter().chain([&outside]) {
+        for (_, line) in source.code() {
+            // An exported macro expands in other crates.
+            let user = if line.contains("$crate") { "a macro" } else { source.crate_name() };
+            words(line).for_each(|word| _ = users.entry(word).or_default().insert(user));
+        }
+    }
+    let mut problems = Vec::new();
+    for source in &sources {
+        for (number, line) in source.code() {
+            let name = match Vec::from_iter(words(line.trim()).take(4))[..] {
+                ["pub", "async" | "const" | "unsafe", "fn", name] => name,
+                ["pub", "fn" | "const" | "static", name, ..] => name,
+                _ => continue,
+            };
+            if users[name].len() == 1 {
+                problems.push(format!("src/{}:{number}: make {name} pub(crate)", source.path));
             }
         }
     }

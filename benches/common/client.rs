@@ -4,16 +4,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use okapifs::crypto::Role;
-use okapifs::env::random::{Random, SystemRandom};
-use okapifs::env::system::rpc::Connection;
-use okapifs::env::system::{load_credentials, node};
-use okapifs::types::{Errno, Incarnation, Ino, Program, SessionId};
-use okapifs::wire;
-use okapifs::wire::admin;
-use okapifs::wire::metadata::{Attach, ClientInfo, Refusal, Renew, Request, Response};
-use okapifs::wire::mutations::{Mutation, Reply};
-use okapifs::wire::queries::{Answer, Query};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{Errno, Incarnation, Ino, Program, SessionId};
+use okapifs_protocol::wire;
+use okapifs_protocol::wire::admin;
+use okapifs_protocol::wire::metadata::{Attach, ClientInfo, Refusal, Renew, Request, Response};
+use okapifs_protocol::wire::mutations::{Mutation, Reply};
+use okapifs_protocol::wire::queries::{Answer, Query};
+use okapifs_runtime::net::load_credentials;
+use okapifs_runtime::net::rpc::Connection;
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::system::node;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RENEWAL: Duration = Duration::from_secs(2);

@@ -1,8 +1,8 @@
 //! Sends mutations in a range of a session's slots, and leases inode numbers.
 
 use anyhow::{Context, anyhow, bail};
-use okapifs::types::{Errno, FileKind, Ino, Slot, SlotSeq};
-use okapifs::wire::mutations::{Create, Mutation, Op, Reply};
+use okapifs_protocol::types::{Errno, FileKind, Ino, Slot, SlotSeq};
+use okapifs_protocol::wire::mutations::{Create, Mutation, Op, Reply};
 
 use super::client::Client;
 

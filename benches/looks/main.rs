@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! okapifs up DIR --mount MNT --detach
-//! cargo bench --bench looks -- MNT OTHER
+//! cargo bench -p okapifs --bench looks -- MNT OTHER
 //! ```
 //!
 //! The benchmark creates the same tree, a git repository, in each directory unless it already

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
-use okapifs::types::limits::SESSION_SLOTS;
-use okapifs::types::{Errno, FileKind, Ino, SessionId, Timestamp};
-use okapifs::wire::mutations::{AttrChanges, Op};
-use okapifs::wire::queries::{Answer, Query};
+use okapifs_protocol::types::limits::SESSION_SLOTS;
+use okapifs_protocol::types::{Errno, FileKind, Ino, SessionId, Timestamp};
+use okapifs_protocol::wire::mutations::{AttrChanges, Op};
+use okapifs_protocol::wire::queries::{Answer, Query};
 
 use crate::common::client::Client;
 use crate::common::lane::{Lane, create, only};

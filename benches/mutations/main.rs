@@ -2,7 +2,7 @@
 //! use with many files, and recovery time after SIGKILL.
 //!
 //! ```text
-//! cargo bench --bench mutations -- --files 2000000
+//! cargo bench -p okapifs --bench mutations -- --files 2000000
 //! ```
 //!
 //! The benchmark uses a real monitor process and a client that speaks the protocol directly, so the

@@ -11,18 +11,18 @@ use std::ops::Range;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use okapifs::codec::shard::StripeIdent;
-use okapifs::env::random::Random;
-use okapifs::env::sim::SeededRandom;
-use okapifs::env::system::load_credentials;
-use okapifs::types::limits::{BLOCK, SESSION_SLOTS};
-use okapifs::types::{
+use okapifs_protocol::codec::shard::StripeIdent;
+use okapifs_protocol::types::limits::{BLOCK, SESSION_SLOTS};
+use okapifs_protocol::types::{
     Codec, FileKind, Incarnation, Ino, ServerEntry, ShardHash, ShardIndex, ShardPlace, StripeId,
     StripePiece, StripeRecord, Width,
 };
-use okapifs::wire::admin;
-use okapifs::wire::mutations::{Commit, CommitPiece, Op, PieceOutcome, Reply};
-use okapifs::wire::shards::ShardId;
+use okapifs_protocol::wire::admin;
+use okapifs_protocol::wire::mutations::{Commit, CommitPiece, Op, PieceOutcome, Reply};
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::net::load_credentials;
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
 
 use crate::common::client::Client;
 use crate::common::lane::{Lane, create, only};

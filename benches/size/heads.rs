@@ -5,9 +5,9 @@
 //! written directly, in the format that [`shard`] documents.
 
 use anyhow::ensure;
-use okapifs::codec::shard::{self, StripeIdent};
-use okapifs::types::limits::BLOCK;
-use okapifs::types::{Codec, ShardHash, StripePiece};
+use okapifs_protocol::codec::shard::{self, StripeIdent};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{Codec, ShardHash, StripePiece};
 use ring::digest;
 
 /// Returns the head and the hash of each shard of a stripe of `length` zeros.

@@ -2,7 +2,7 @@
 //! 100 TB in all.
 //!
 //! ```text
-//! cargo bench --bench size -- [--stripes N] [--only STEP,…] [--skip STEP,…] [--released PROGRAM]
+//! cargo bench -p okapifs --bench size -- [--stripes N] [--only STEP,…] [--skip STEP,…] [--released PROGRAM]
 //! ```
 //!
 //! The benchmark builds a cluster with N stripes ([`fill`]), runs the [`steps`], and repeats both

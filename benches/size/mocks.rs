@@ -6,14 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::bail;
-use okapifs::env::random::{Random, SystemRandom};
-use okapifs::env::system::load_credentials;
-use okapifs::env::system::rpc::{Connection, serve_echo};
-use okapifs::types::{Epoch, OpSeq, Program, ServerId, ShardHash};
-use okapifs::wire::encode;
-use okapifs::wire::metadata::{Request, Response};
-use okapifs::wire::servers::{Heartbeat, Inventory, Listing, Register, Scrubbed, Usage, Witnessed};
-use okapifs::wire::shards::{self, ShardId};
+use okapifs_protocol::types::{Epoch, OpSeq, Program, ServerId, ShardHash};
+use okapifs_protocol::wire::encode;
+use okapifs_protocol::wire::metadata::{Request, Response};
+use okapifs_protocol::wire::servers::{
+    Heartbeat, Inventory, Listing, Register, Scrubbed, Usage, Witnessed,
+};
+use okapifs_protocol::wire::shards::{self, ShardId};
+use okapifs_runtime::net::load_credentials;
+use okapifs_runtime::net::rpc::{Connection, serve_echo};
+use okapifs_runtime::random::{Random, SystemRandom};
 use parking_lot::Mutex;
 
 use crate::common::client::{call, connect};

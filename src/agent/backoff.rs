@@ -21,13 +21,13 @@ const LAST_DELAY: Duration = Duration::from_secs(30);
 const FAILURES_MAX: usize = 5;
 
 /// Returns the delay before a retry, given the number of earlier delays.
-pub(crate) fn delay(earlier: usize) -> Duration {
+pub fn delay(earlier: usize) -> Duration {
     (FIRST_DELAY * (1 << earlier.min(16))).min(LAST_DELAY)
 }
 
 /// The recent failures of one process.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Backoff {
+pub struct Backoff {
     /// The times of the failures, oldest first.
     failures: VecDeque<Duration>,
 }
@@ -35,7 +35,7 @@ pub(crate) struct Backoff {
 impl Backoff {
     /// Records a failure, and returns how long to wait. `random` adds jitter of up to 25% either
     /// way, so that processes that failed together do not restart together.
-    pub(crate) fn failed(&mut self, now: Duration, random: u64) -> Duration {
+    pub fn failed(&mut self, now: Duration, random: u64) -> Duration {
         self.forget(now);
         self.failures.push_back(now);
         let pause = match self.failures.len() {

@@ -19,17 +19,17 @@ use std::time::Duration;
 use super::peers::Peers;
 use super::service::Alerts;
 use super::supervisor::Handle;
-use crate::crypto::{AuthorityError, Issued, NewKey};
-use crate::env::system::monitors::{AskError, MonitorLinks};
-use crate::env::system::node;
-use crate::types::MonitorId;
-use crate::wire::agent::{UnitState, UnitStatus};
-use crate::wire::metadata::{
+use okapifs_protocol::crypto::{AuthorityError, Issued, NewKey};
+use okapifs_protocol::types::MonitorId;
+use okapifs_protocol::wire::agent::{UnitState, UnitStatus};
+use okapifs_protocol::wire::metadata::{
     Absence, AgentHeartbeat, AgentHeartbeatReply, AgentReport, NodeHeartbeat, Refusal, Request,
     Response,
 };
-use crate::wire::registry::Place;
-use crate::wire::trust::{Enroll, Enrolled, Enrolling, monitor_name};
+use okapifs_protocol::wire::registry::Place;
+use okapifs_protocol::wire::trust::{Enroll, Enrolled, Enrolling, monitor_name};
+use okapifs_runtime::net::monitors::{AskError, MonitorLinks};
+use okapifs_runtime::system::node;
 
 /// The interval between two heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 const FAILURES_MAX: u32 = 3;
 
 /// The parts of a node's directory that heartbeats report on or change.
-pub(crate) trait Site: Send + Sync + 'static {
+pub trait Site: Send + Sync + 'static {
     /// Returns true if the node has no monitor and is willing to run one.
     fn is_standby(&self) -> bool;
 

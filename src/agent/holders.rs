@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use crate::env::system::proc::{self, Stat};
-use crate::types::Ino;
-use crate::wire::activity::ProcessState;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::activity::ProcessState;
+use okapifs_runtime::system::proc::{self, Stat};
 
 /// Describes a process if it has the inode open. Otherwise its ID may have been reused, or may be
 /// from another PID namespace. Nothing that this reads waits for a mount.

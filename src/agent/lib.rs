@@ -1,5 +1,5 @@
 //! The agent: a per-node supervisor that starts, watches and restarts the node's monitor, servers
-//! and mounts.
+//! and mounts. Start reading at [`plan`].
 //!
 //! # Lifecycle of a node
 //!
@@ -11,7 +11,7 @@
 //! the next agent adopts them.
 //!
 //! When peers lose contact with a process, they ask its agent to restart it
-//! ([`wire::agent`](crate::wire::agent)). The process is started once, however many peers ask.
+//! ([`wire::agent`](okapifs_protocol::wire::agent)). The process is started once, however many peers ask.
 //!
 //! # Modules
 //!
@@ -32,27 +32,27 @@
 //! The caller knows the node's directory, and tells the agent which units the node has and how to
 //! start each: see [`Node`] and [`Site`].
 
-pub(crate) mod backoff;
-pub(crate) mod daemon;
+pub mod backoff;
+pub mod daemon;
 mod heartbeats;
 mod holders;
-pub(crate) mod logs;
-pub(crate) mod metrics;
-pub(crate) mod notify;
+pub mod logs;
+pub mod metrics;
+pub mod notify;
 mod peers;
 mod pidfd;
-pub(crate) mod plan;
+pub mod plan;
 mod probes;
-pub(crate) mod processes;
+pub mod processes;
 mod run;
 mod service;
-pub(crate) mod stages;
-pub(crate) mod starts;
+pub mod stages;
+pub mod starts;
 mod supervisor;
 mod watch;
 
-pub(crate) use heartbeats::Site;
-pub(crate) use probes::answer;
-pub(crate) use run::{Config, run};
-pub(crate) use service::Alerts;
-pub(crate) use supervisor::Node;
+pub use heartbeats::Site;
+pub use probes::answer;
+pub use run::{Config, run};
+pub use service::Alerts;
+pub use supervisor::Node;

@@ -10,8 +10,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::env::system::files::remove_if_exists;
-use crate::env::task;
+use okapifs_runtime::system::files::remove_if_exists;
+use okapifs_runtime::task;
 
 /// A log is rotated when it exceeds this size.
 const LOG_BYTES_MAX: u64 = 16 << 20;
@@ -22,7 +22,7 @@ const TAIL_BYTES: u64 = 64 << 10;
 const ROTATE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps rotating all logs in a directory.
-pub(crate) async fn rotate_all(dir: PathBuf) {
+pub async fn rotate_all(dir: PathBuf) {
     repeat(move || {
         let listed = fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let entries = listed.unwrap_or_else(|error| {
@@ -36,7 +36,7 @@ pub(crate) async fn rotate_all(dir: PathBuf) {
 }
 
 /// Keeps rotating one log, if it exists.
-pub(crate) async fn rotate_one(log: PathBuf) {
+pub async fn rotate_one(log: PathBuf) {
     repeat(move || look_after(log.clone())).await;
 }
 
@@ -74,7 +74,7 @@ fn older(log: &Path) -> PathBuf {
 }
 
 /// Returns the last non-empty line of a log, without the `okapifs: ` prefix.
-pub(crate) fn last_line(log: &Path) -> Option<String> {
+pub fn last_line(log: &Path) -> Option<String> {
     [log, &older(log)].into_iter().find_map(|path| {
         let tail = tail(path).ok()?;
         let text = String::from_utf8_lossy(&tail);

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use crate::env::metrics::Page;
-use crate::env::system::consumption;
-use crate::env::system::run_socket::{Question, Responder};
+use okapifs_runtime::metrics::Page;
+use okapifs_runtime::system::consumption;
+use okapifs_runtime::system::run_socket::{Question, Responder};
 
 /// Serves the metrics of the process called `unit` until the result is dropped. `add` appends the
 /// metrics of its role. The process works without them, so a failure is only logged. Must run in a
 /// tokio runtime.
-pub(crate) fn serve(
+pub fn serve(
     run_dir: &Path,
     unit: String,
     add: impl Fn(&mut Page) + Send + 'static,

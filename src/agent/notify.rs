@@ -9,11 +9,11 @@ use std::path::Path;
 
 /// The socket of the service manager, if there is one.
 #[derive(Debug, Default)]
-pub(crate) struct Notifier(Option<(UnixDatagram, SocketAddr)>);
+pub struct Notifier(Option<(UnixDatagram, SocketAddr)>);
 
 impl Notifier {
     /// Uses the socket that `NOTIFY_SOCKET` names: a path, or an abstract name after an `@`.
-    pub(crate) fn new(socket: &Path) -> io::Result<Self> {
+    pub fn new(socket: &Path) -> io::Result<Self> {
         let address = match socket.as_os_str().as_bytes() {
             [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
             _ => SocketAddr::from_pathname(socket)?,

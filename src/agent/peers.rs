@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::env::system::monitors::MonitorLinks;
-use crate::wire::metadata::{Request, Response};
+use okapifs_protocol::wire::metadata::{Request, Response};
+use okapifs_runtime::net::monitors::MonitorLinks;
 
 /// The time limit for a refresh. Without a leader, this delays the machine's shutdown.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);

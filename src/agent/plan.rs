@@ -47,7 +47,7 @@ use std::time::Duration;
 
 use super::backoff::Backoff;
 use super::stages::{Role, Unit};
-use crate::wire::agent::{Outcome, UnitState};
+use okapifs_protocol::wire::agent::{Outcome, UnitState};
 
 /// The maximum interval between calls of [`Plan::tick`].
 pub(crate) const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,7 +65,7 @@ const STAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The agent's response to the death of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Policy {
+pub enum Policy {
     /// A dead process is started again, and one that hangs is killed.
     Restart,
     /// A dead process stays dead until a restart is requested. Tests use this to observe the other

@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use super::processes::Running;
 use super::stages;
-use crate::crypto::{Credentials, Role};
-use crate::env::system::rpc::Connection;
-use crate::env::system::run_socket::{self, Question, Responder};
-use crate::types::Incarnation;
-use crate::wire::{encode, metadata, shards};
+use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::Incarnation;
+use okapifs_protocol::wire::{encode, metadata, shards};
+use okapifs_runtime::net::rpc::Connection;
+use okapifs_runtime::system::run_socket::{self, Question, Responder};
 
 /// How long a process may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -104,7 +104,7 @@ impl Prober {
 /// # Errors
 ///
 /// If the socket cannot be created. The message names the socket.
-pub(crate) fn answer(run_dir: &Path) -> io::Result<Responder> {
+pub fn answer(run_dir: &Path) -> io::Result<Responder> {
     Responder::start(run_dir, Question::Alive, || ALIVE.to_vec())
 }
 
@@ -113,8 +113,8 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::crypto::Authority;
-    use crate::types::{ClusterId, Timestamp};
+    use okapifs_protocol::crypto::Authority;
+    use okapifs_protocol::types::{ClusterId, Timestamp};
 
     fn credentials() -> Credentials {
         let now = Timestamp { seconds: 1_790_000_000, nanos: 0 };

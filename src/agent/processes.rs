@@ -28,9 +28,9 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::logs::last_line;
-use crate::env::system::files::remove_if_exists;
-use crate::env::system::lock::{BirthLock, LockError, PID_BYTES_MAX, RunLock};
-use crate::env::system::proc::{self, Stat};
+use okapifs_runtime::system::files::remove_if_exists;
+use okapifs_runtime::system::lock::{BirthLock, LockError, PID_BYTES_MAX, RunLock};
+use okapifs_runtime::system::proc::{self, Stat};
 
 /// The polling interval while waiting for a process to change state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -44,7 +44,7 @@ const ENDED: &str = "ended";
 
 /// How to start a process.
 #[derive(Clone, Debug)]
-pub(crate) struct Launch {
+pub struct Launch {
     /// The process's name, which also names its files.
     pub name: String,
     pub program: PathBuf,
@@ -58,7 +58,7 @@ pub(crate) struct Launch {
 
 /// The content of a run file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Running {
+pub struct Running {
     /// Its process id.
     pub pid: u32,
     /// When it started, in clock ticks since the machine booted.
@@ -72,7 +72,7 @@ pub(crate) struct Running {
 
 /// Why a process did not become ready.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
+pub enum StartError {
     /// An instance is already running.
     #[error("{name} cannot be started: {error}")]
     Runs {
@@ -109,7 +109,7 @@ pub(crate) enum StartError {
 
 /// How a process ended after it was asked to stop.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Stopped {
+pub enum Stopped {
     /// The process had already exited.
     WasDead,
     /// The process exited cleanly.
@@ -133,13 +133,13 @@ impl Running {
 
     /// Describes a process of which only the PID is known. If it is already dead, the result never
     /// matches a live process, because none started at tick 0.
-    pub(crate) fn unready(pid: u32) -> Self {
+    pub fn unready(pid: u32) -> Self {
         let started = start_time(pid).unwrap_or(0);
         Self { pid, started, address: String::new(), start: 0 }
     }
 
     /// Reads a run file. Returns `None` if it is missing or malformed.
-    pub(crate) fn read(path: &Path) -> Option<Self> {
+    pub fn read(path: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(path).ok()?).ok()
     }
 
@@ -160,14 +160,14 @@ impl Running {
 
     /// Returns true if the process is running and not exiting. A killed process keeps its locks and
     /// ports while the kernel frees its memory, so this waits up to 10 s for such a process to end.
-    pub(crate) fn goes_on(&self) -> bool {
+    pub fn goes_on(&self) -> bool {
         let is_ending = live_stat(self.pid).is_some_and(|stat| stat.is_exiting);
         self.is_alive() && !(is_ending && self.wait_dead(Duration::from_secs(10)))
     }
 
     /// Returns true if its main thread has certainly exited. Other threads may be stuck in the
     /// kernel.
-    pub(crate) fn is_zombie(&self) -> bool {
+    pub fn is_zombie(&self) -> bool {
         Stat::read(&proc::dir(self.pid)).is_some_and(|stat| stat.is_dead())
     }
 
@@ -189,7 +189,7 @@ impl Running {
     }
 
     /// Sends SIGTERM, waits up to `grace`, then kills the process.
-    pub(crate) fn stop(&self, grace: Duration) -> io::Result<Stopped> {
+    pub fn stop(&self, grace: Duration) -> io::Result<Stopped> {
         if !self.is_alive() {
             return Ok(Stopped::WasDead);
         }
@@ -206,7 +206,7 @@ impl Running {
 
     /// Returns true if the process was started from this path, and the binary there has since been
     /// replaced.
-    pub(crate) fn is_outdated(&self, program: &Path) -> bool {
+    pub fn is_outdated(&self, program: &Path) -> bool {
         let file = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
         let proc = proc::dir(self.pid);
         let began = fs::read(proc.join("cmdline")).unwrap_or_default();
@@ -217,7 +217,7 @@ impl Running {
     }
 
     /// Sends a signal, if it is still the same process.
-    pub(crate) fn signal(&self, signal: i32) -> io::Result<()> {
+    pub fn signal(&self, signal: i32) -> io::Result<()> {
         if !self.is_alive() {
             return Ok(());
         }
@@ -262,7 +262,7 @@ impl Launch {
     }
 
     /// Starts the process with this start number. It is not ready yet: see [`ready`].
-    pub(crate) fn start(&self, start: u64) -> Result<Child, StartError> {
+    pub fn start(&self, start: u64) -> Result<Child, StartError> {
         let lock = BirthLock::take(&birth_file(&self.run_dir, &self.name))
             .map_err(|error| StartError::Runs { name: self.name.clone(), error })?;
         self.spawn(start, &lock)
@@ -295,11 +295,7 @@ impl Launch {
     ///
     /// [`StartError::Died`] with the last line of its log, or [`StartError::TimedOut`], in which
     /// case the child is killed.
-    pub(crate) async fn ready(
-        &self,
-        child: &mut Child,
-        at_most: Duration,
-    ) -> Result<Running, StartError> {
+    pub async fn ready(&self, child: &mut Child, at_most: Duration) -> Result<Running, StartError> {
         let since = Instant::now();
         loop {
             if !matches!(child.try_wait(), Ok(None)) {
@@ -330,7 +326,7 @@ impl Launch {
 /// The renamed files of a process that hands its name to a successor. Dropping this value restores
 /// the original names, unless [`stay`](Self::stay) was called.
 #[derive(Debug)]
-pub(crate) struct RenamedFiles {
+pub struct RenamedFiles {
     run_dir: PathBuf,
     name: String,
     /// The new name. It contains a `~`, which no unit name does.
@@ -345,7 +341,7 @@ impl RenamedFiles {
     /// # Errors
     ///
     /// If the files cannot be renamed. They then keep their original names.
-    pub(crate) fn step(run_file: &Path) -> io::Result<Self> {
+    pub fn step(run_file: &Path) -> io::Result<Self> {
         Self::put(run_file, std::process::id())
     }
 
@@ -365,7 +361,7 @@ impl RenamedFiles {
     }
 
     /// Returns the renamed files of a dead process, if it has left any.
-    pub(crate) fn find(run_file: &Path, pid: u32) -> Option<Self> {
+    pub fn find(run_file: &Path, pid: u32) -> Option<Self> {
         let (run_dir, name) = split(run_file).ok()?;
         let other = aside_name(name, pid);
         birth_file(run_dir, &other).exists().then(|| Self {
@@ -381,23 +377,23 @@ impl RenamedFiles {
     /// # Errors
     ///
     /// If another process took the lock first, or if the command cannot be run.
-    pub(crate) fn have_born(&self, command: &mut Command) -> io::Result<Child> {
+    pub fn have_born(&self, command: &mut Command) -> io::Result<Child> {
         let lock =
             BirthLock::take(&birth_file(&self.run_dir, &self.name)).map_err(io::Error::other)?;
         spawn_with(command, &lock)
     }
 
     /// Leaves the original name to the successor permanently.
-    pub(crate) fn stay(&mut self) {
+    pub fn stay(&mut self) {
         self.stays = true;
     }
 
     /// Removes the files when this process exits cleanly.
-    pub(crate) fn remove(self) -> io::Result<()> {
+    pub fn remove(self) -> io::Result<()> {
         remove_all(&self.run_dir, &self.other)
     }
 
-    pub(crate) fn take_back(&self) -> io::Result<()> {
+    pub fn take_back(&self) -> io::Result<()> {
         let (run_dir, other) = (&self.run_dir, &self.other);
         fs::rename(birth_file(run_dir, other), birth_file(run_dir, &self.name))?;
         fs::rename(run_file(run_dir, other), run_file(run_dir, &self.name))
@@ -439,7 +435,7 @@ fn split(run_file: &Path) -> io::Result<(&Path, &str)> {
 }
 
 /// Records that this process has inherited the birth lock of a dead one.
-pub(crate) fn pass_birth_lock(run_file: &Path, pid: u32) -> io::Result<()> {
+pub fn pass_birth_lock(run_file: &Path, pid: u32) -> io::Result<()> {
     let (run_dir, name) = split(run_file)?;
     write_birth(&birth_file(run_dir, name), pid, "")
 }
@@ -459,7 +455,7 @@ fn write_birth(path: &Path, pid: u32, state: &str) -> io::Result<()> {
 }
 
 /// Returns true while a mount's keeper holds the birth lock, and its new daemon is not ready.
-pub(crate) fn is_restarting(run_dir: &Path, name: &str) -> bool {
+pub fn is_restarting(run_dir: &Path, name: &str) -> bool {
     !RunLock::is_free(&birth_file(run_dir, name)) && !matches!(find(run_dir, name), Some((_, true)))
 }
 
@@ -477,13 +473,13 @@ fn spawn_with(command: &mut Command, lock: &BirthLock) -> io::Result<Child> {
 }
 
 /// Returns the running process with this name, and whether it is ready; see [`Launch::find`].
-pub(crate) fn find(run_dir: &Path, name: &str) -> Option<(Running, bool)> {
+pub fn find(run_dir: &Path, name: &str) -> Option<(Running, bool)> {
     holder(&birth_file(run_dir, name), &run_file(run_dir, name))
 }
 
 /// Returns the process that holds the lock, and whether its run file shows that it is ready. A run
 /// file from before a reboot could match an unrelated process; the lock cannot.
-pub(crate) fn holder(lock: &Path, run_file: &Path) -> Option<(Running, bool)> {
+pub fn holder(lock: &Path, run_file: &Path) -> Option<(Running, bool)> {
     let unready = Running::unready(BirthLock::holder(lock)?);
     let ready = Running::read(run_file)
         .filter(|ready| (ready.pid, ready.started) == (unready.pid, unready.started));
@@ -492,7 +488,7 @@ pub(crate) fn holder(lock: &Path, run_file: &Path) -> Option<(Running, bool)> {
 }
 
 /// Returns the names of all processes that have files in this directory, alive or not.
-pub(crate) fn names(run_dir: &Path) -> Vec<String> {
+pub fn names(run_dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(run_dir).into_iter().flatten().flatten();
     let mut names: Vec<String> = entries
         .filter_map(|entry| {
@@ -507,7 +503,7 @@ pub(crate) fn names(run_dir: &Path) -> Vec<String> {
 }
 
 /// Returns the path of a process's run file.
-pub(crate) fn run_file(run_dir: &Path, name: &str) -> PathBuf {
+pub fn run_file(run_dir: &Path, name: &str) -> PathBuf {
     run_dir.join(format!("{name}{RUN}"))
 }
 
@@ -516,7 +512,7 @@ fn birth_file(run_dir: &Path, name: &str) -> PathBuf {
 }
 
 /// Lets `command` lead a session of its own, out of reach of the terminal's signals.
-pub(crate) fn in_own_session(command: &mut Command) {
+pub fn in_own_session(command: &mut Command) {
     // SAFETY: between fork and exec only setsid(2) is called, which is async-signal-safe; a new
     // child never leads a process group, so it cannot fail.
     unsafe {
@@ -528,7 +524,7 @@ pub(crate) fn in_own_session(command: &mut Command) {
 }
 
 /// Starts a new session for this process, unless it is already a process group leader.
-pub(crate) fn leave_session() {
+pub fn leave_session() {
     rustix::process::setsid().ok();
 }
 

@@ -14,15 +14,15 @@ use super::plan::Policy;
 use super::service::{Alerts, Service};
 use super::starts::Starts;
 use super::supervisor::{Handle, Node, Parts, Supervisor};
-use crate::crypto::Credentials;
-use crate::env::system::lock::{DirLock, LockError};
-use crate::env::system::monitors::MonitorLinks;
-use crate::env::system::renewal::Renewal;
-use crate::env::system::rpc::{BindError, Listener};
-use crate::types::Incarnation;
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::Incarnation;
+use okapifs_runtime::net::monitors::MonitorLinks;
+use okapifs_runtime::net::renewal::Renewal;
+use okapifs_runtime::net::rpc::{BindError, Listener};
+use okapifs_runtime::system::lock::{DirLock, LockError};
 
 /// The configuration of an agent.
-pub(crate) struct Config {
+pub struct Config {
     /// The agent's own directory, which stores the start numbers. Only one agent can use it at a
     /// time.
     pub dir: PathBuf,
@@ -46,7 +46,7 @@ pub(crate) struct Config {
 
 /// Why an agent cannot run.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RunError {
+pub enum RunError {
     /// Another agent has locked the directory.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -63,7 +63,7 @@ pub(crate) enum RunError {
 
 /// Runs an agent until `shutdown` turns true; its units keep running. `ready` is called once the
 /// agent accepts requests, which is before its units are ready.
-pub(crate) async fn run(
+pub async fn run(
     config: Config,
     ready: impl FnOnce(SocketAddr, Handle) + Send,
     shutdown: watch::Receiver<bool>,

@@ -10,15 +10,15 @@ use futures::future::BoxFuture;
 use super::holders;
 use super::peers::Peers;
 use super::supervisor::Handle;
-use crate::crypto::{Identity, Role};
-use crate::env::system::rpc;
-use crate::env::task;
-use crate::wire::agent::{Refusal, Request, Response};
-use crate::wire::registry::FIRST_MACHINE;
-use crate::wire::{decode, encode};
+use okapifs_protocol::crypto::{Identity, Role};
+use okapifs_protocol::wire::agent::{Refusal, Request, Response};
+use okapifs_protocol::wire::registry::FIRST_MACHINE;
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::net::rpc;
+use okapifs_runtime::task;
 
 /// The node's notifications.
-pub(crate) trait Alerts: Send + Sync + 'static {
+pub trait Alerts: Send + Sync + 'static {
     /// Returns a sentence for each invalid file and for a failed delivery, by subject.
     fn troubles(&self) -> BTreeMap<String, String>;
 
@@ -111,7 +111,7 @@ fn is_allowed(caller: &Identity, node: &str, request: &Request) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ClusterId;
+    use okapifs_protocol::types::ClusterId;
 
     #[test]
     fn only_monitors_and_administrators_may_restart() {

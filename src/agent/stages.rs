@@ -8,7 +8,7 @@
 
 /// The role of a process. The variants are in start order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) enum Role {
+pub enum Role {
     /// Owns the namespace.
     Monitor,
     /// Stores shards.
@@ -23,7 +23,7 @@ pub(crate) enum Role {
 
 /// A process that is running or should be.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct Unit {
+pub struct Unit {
     pub role: Role,
     /// Its name, unique in the cluster's directory: `monitor-1`, `server-3`, `mount-mnt-okapi`,
     /// `janitor`.
@@ -36,7 +36,7 @@ pub(crate) type Stage = Vec<Unit>;
 
 /// Groups the `running` units into stages in shutdown order, so that each unit stops before its
 /// dependencies.
-pub(crate) fn to_stop(running: &[Unit]) -> Vec<Stage> {
+pub fn to_stop(running: &[Unit]) -> Vec<Stage> {
     let mut units = running.to_vec();
     units.sort_by(|left, right| right.cmp(left));
     units.dedup();

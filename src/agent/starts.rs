@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
-use crate::env::system::files::{PUBLIC, write_atomic};
+use okapifs_runtime::system::files::{PUBLIC, write_atomic};
 
 /// The path and content of `starts.json`.
 #[derive(Debug)]
-pub(crate) struct Starts {
+pub struct Starts {
     path: PathBuf,
     latest: BTreeMap<String, u64>,
 }
@@ -26,7 +26,7 @@ impl Starts {
     /// # Errors
     ///
     /// If the file is unreadable or malformed. It must not be treated as empty in that case.
-    pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
+    pub fn open(path: PathBuf) -> io::Result<Self> {
         let named = |why: String| io::Error::other(format!("{}: {why}", path.display()));
         let latest = match std::fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| {
@@ -46,7 +46,7 @@ impl Starts {
     }
 
     /// All units that were ever started here.
-    pub(crate) fn units(&self) -> impl Iterator<Item = &str> {
+    pub fn units(&self) -> impl Iterator<Item = &str> {
         self.latest.keys().map(String::as_str)
     }
 

@@ -19,12 +19,12 @@ use super::processes::{self, Launch, RenamedFiles, Running};
 use super::stages::{Role, Unit};
 use super::starts::Starts;
 use super::watch::{Seen, Watched, What, watch};
-use crate::crypto::Credentials;
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::random::{Random, SystemRandom};
-use crate::env::system::run_socket;
-use crate::env::task;
-use crate::wire::agent::{Outcome, UnitState, UnitStatus};
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::wire::agent::{Outcome, UnitState, UnitStatus};
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::system::run_socket;
+use okapifs_runtime::task;
 
 /// After this time the node is reported as ready to the service manager even if some units are not,
 /// so that dependent services do not wait forever.
@@ -34,7 +34,7 @@ const REQUESTS_MAX: usize = 64;
 
 /// Describes a node's units. The supervisor asks each time that it needs an answer, because the
 /// answers can change while the agent runs.
-pub(crate) trait Node: Send + Sync + 'static {
+pub trait Node: Send + Sync + 'static {
     /// The units that should run.
     fn units(&self) -> Result<Vec<Unit>, String>;
 
@@ -122,7 +122,7 @@ enum Ask {
 
 /// Sends requests to a supervisor. All methods return `None` once the supervisor has stopped.
 #[derive(Clone, Debug)]
-pub(crate) struct Handle(mpsc::Sender<Ask>);
+pub struct Handle(mpsc::Sender<Ask>);
 
 impl Handle {
     /// Returns the status of all units, in start order.
@@ -131,7 +131,7 @@ impl Handle {
     }
 
     /// Restarts a unit, unless it was already restarted after the start that the requester saw; see
-    /// [`Request::Restart`](crate::wire::agent::Request::Restart).
+    /// [`Request::Restart`](okapifs_protocol::wire::agent::Request::Restart).
     pub(crate) async fn restart(&self, unit: String, seen_start: u64) -> Option<Outcome> {
         self.ask(|reply| Ask::Restart { unit, seen_start, reply }).await
     }

@@ -12,7 +12,7 @@ use super::processes::is_restarting;
 use super::processes::{POLL_INTERVAL, Running};
 use super::stages::Role;
 use super::stages::Unit;
-use crate::crypto::Credentials;
+use okapifs_protocol::crypto::Credentials;
 
 /// The interval between liveness probes.
 const PING_INTERVAL: Duration = Duration::from_secs(1);

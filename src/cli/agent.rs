@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use tokio::sync::watch;
 
-use crate::env::task;
-use crate::host::agent::daemon::{Daemon, serving_runtime, until_asked};
-use crate::host::config::find;
-use crate::host::config::node_dir::{AGENT, NodeDir};
-use crate::node::{agent, stop};
+use okapifs_agent::daemon::{Daemon, serving_runtime, until_asked};
+use okapifs_config::find;
+use okapifs_config::node_dir::{AGENT, NodeDir};
+use okapifs_node::{agent, stop};
+use okapifs_runtime::task;
 
 /// Run and supervise a node's monitors, servers and mounts.
 ///

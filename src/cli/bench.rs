@@ -18,15 +18,15 @@ use anyhow::{Context, bail};
 use indicatif::ProgressBar;
 use rustix::fs::{AtFlags, OFlags, RenameFlags, statat};
 
-use crate::codec::buffers::Buffer;
-use crate::codec::galois::has_vectors;
-use crate::crypto::Cipher;
-use crate::env::system::beneath::{Dir, by_descriptor};
-use crate::env::system::mount_sync::sync_mount;
-use crate::host::config::find;
-use crate::host::text::{print, size};
-use crate::tools::admin::forecast::{Forecast, Work};
-use crate::tools::admin::{self, showing};
+use okapifs_config::find;
+use okapifs_protocol::codec::buffers::Buffer;
+use okapifs_protocol::codec::galois::has_vectors;
+use okapifs_protocol::crypto::Cipher;
+use okapifs_runtime::system::beneath::{Dir, by_descriptor};
+use okapifs_runtime::system::mount_sync::sync_mount;
+use okapifs_text::{print, size};
+use okapifs_tools::admin::forecast::{Forecast, Work};
+use okapifs_tools::admin::{self, showing};
 
 /// Benchmark large-file, small-file and metadata performance.
 ///

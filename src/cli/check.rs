@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::host::config::find;
-use crate::tools::admin;
-use crate::tools::admin::check::Check;
+use okapifs_config::find;
+use okapifs_tools::admin;
+use okapifs_tools::admin::check::Check;
 
 /// Check the consistency of metadata and data.
 ///

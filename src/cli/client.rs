@@ -8,15 +8,15 @@ use anyhow::bail;
 
 use super::options::consent::Consent;
 use super::options::policy;
-use crate::host::config::find;
-use crate::host::text::print;
-use crate::tools::admin::fleet::Fleet;
-use crate::tools::admin::machines;
-use crate::tools::admin::volumes::Volume;
-use crate::tools::admin::{self, Admin};
-use crate::wire::admin::listed;
-use crate::wire::machines::{ID_PREFIX, Machine};
-use crate::wire::trust::Request;
+use okapifs_config::find;
+use okapifs_protocol::wire::admin::listed;
+use okapifs_protocol::wire::machines::{ID_PREFIX, Machine};
+use okapifs_protocol::wire::trust::Request;
+use okapifs_text::print;
+use okapifs_tools::admin::fleet::Fleet;
+use okapifs_tools::admin::machines;
+use okapifs_tools::admin::volumes::Volume;
+use okapifs_tools::admin::{self, Admin};
 
 /// Manage clients and their permissions.
 #[derive(clap::Subcommand, Debug)]

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 
-use crate::host::config::node_dir::AGENT;
-use crate::host::config::overrides::{Origin, Setting};
-use crate::host::config::{
+use okapifs_config::node_dir::AGENT;
+use okapifs_config::overrides::{Origin, Setting};
+use okapifs_config::{
     AgentFile, ClientFile, ClusterFile, ConfigFile, MirrorsFile, MonitorFile, MountsFile,
     ServerFile, Warnings, find,
 };
-use crate::host::text::print;
-use crate::node::mount::options::Options;
+use okapifs_mount::options::Options;
+use okapifs_text::print;
 
 /// Show the effective configuration and the source of each value.
 ///

@@ -35,7 +35,7 @@ pub(super) enum Command {
 
 #[cfg(feature = "kubernetes")]
 pub(super) fn run(command: &Command) -> anyhow::Result<()> {
-    use crate::containers::{csi, kubernetes};
+    use okapifs_containers::{csi, kubernetes};
     match command {
         Command::Node { name, secret, kubelet_dir, ready_port, options } => {
             csi::run(name, secret, kubelet_dir, *ready_port, options)

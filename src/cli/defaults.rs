@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use crate::fuse;
-use crate::host::config::{find, running, xattr};
-use crate::host::text::path::quoted;
-use crate::wire::admin::any_of;
+use okapifs_config::{find, running, xattr};
+use okapifs_fuse as fuse;
+use okapifs_protocol::wire::admin::any_of;
+use okapifs_text::path::quoted;
 
 /// Returns the current directory if it is on a mount, or else the only mountpoint.
 pub(super) fn directory() -> anyhow::Result<PathBuf> {

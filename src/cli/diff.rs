@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, anyhow, bail, ensure};
 use serde_json::{Value, json};
 
-use crate::env::clock::timestamp;
-use crate::env::system::beneath::Dir;
-use crate::host::config::find;
-use crate::host::text::path::{self, quoted};
-use crate::host::text::{print, when};
-use crate::tools::survey::diff::{self, Change, Diff, Renames, What};
-use crate::tools::survey::view::View;
-use crate::tools::survey::{Tree, Volume, moment};
-use crate::types::FileKind;
-use crate::wire::survey::Difference;
+use okapifs_config::find;
+use okapifs_protocol::types::FileKind;
+use okapifs_protocol::wire::survey::Difference;
+use okapifs_runtime::clock::timestamp;
+use okapifs_runtime::system::beneath::Dir;
+use okapifs_text::path::{self, quoted};
+use okapifs_text::{print, when};
+use okapifs_tools::survey::diff::{self, Change, Diff, Renames, What};
+use okapifs_tools::survey::view::View;
+use okapifs_tools::survey::{Tree, Volume, moment};
 
 /// List the files that were created, changed, renamed or removed.
 ///

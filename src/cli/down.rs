@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use super::defaults;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::text::print;
-use crate::node::{shutdown, stop, systemd};
-use crate::tools::admin;
-use crate::tools::metrics::exporter;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_node::{shutdown, stop, systemd};
+use okapifs_text::print;
+use okapifs_tools::admin;
+use okapifs_tools::metrics::exporter;
 
 /// Unmount and stop all processes of a node or local cluster.
 ///

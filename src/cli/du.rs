@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use crate::env::system::beneath::Dir;
-use crate::host::text::{path, print};
-use crate::tools::survey::usage::Usage;
-use crate::wire::survey::Total;
+use okapifs_protocol::wire::survey::Total;
+use okapifs_runtime::system::beneath::Dir;
+use okapifs_text::{path, print};
+use okapifs_tools::survey::usage::Usage;
 
 /// Show the size of each directory, including what only its history holds.
 ///

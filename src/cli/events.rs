@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::host::config::find;
-use crate::host::text::{print, when};
-use crate::tools::admin;
-use crate::wire::events::Event;
+use okapifs_config::find;
+use okapifs_protocol::wire::events::Event;
+use okapifs_text::{print, when};
+use okapifs_tools::admin;
 
 /// Show the cluster's event log.
 ///

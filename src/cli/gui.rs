@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 
-use crate::env::task;
-use crate::gui::machine::ThisMachine;
-use crate::gui::{Server, links};
-use crate::host::agent;
-use crate::host::agent::daemon::{Daemon, asked_to_end};
-use crate::host::config::find;
-use crate::host::config::node_dir::{GUI, NodeDir};
-use crate::host::text::print;
+use okapifs_agent as agent;
+use okapifs_agent::daemon::{Daemon, asked_to_end};
+use okapifs_config::find;
+use okapifs_config::node_dir::{GUI, NodeDir};
+use okapifs_gui::machine::ThisMachine;
+use okapifs_gui::{Server, links};
+use okapifs_runtime::task;
+use okapifs_text::print;
 
 /// Print a login link for the web UI.
 ///

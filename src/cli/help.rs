@@ -38,7 +38,7 @@ mod tests {
     use clap::CommandFactory;
 
     use super::*;
-    use crate::cli::Arguments;
+    use crate::Arguments;
 
     #[test]
     fn the_help_lists_every_visible_command_once() {

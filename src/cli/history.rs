@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 
 use super::defaults;
-use crate::env::clock::{local, timestamp};
-use crate::env::system::beneath::Dir;
-use crate::host::text::print;
-use crate::tools::restore::{self, Version, printable};
+use okapifs_runtime::clock::{local, timestamp};
+use okapifs_runtime::system::beneath::Dir;
+use okapifs_text::print;
+use okapifs_tools::restore::{self, Version, printable};
 
 /// List the versions of a file, or the files deleted from a directory.
 ///

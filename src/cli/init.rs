@@ -8,17 +8,17 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 
-use crate::crypto::Token;
-use crate::env;
-use crate::env::clock::{Clock, SystemClock};
-use crate::host::config::address::NodeAddress;
-use crate::host::config::node_dir::{NodeDir, make_dir, server_name};
-use crate::host::config::{ConfigFile, MonitorFile, ServerFile, find, turn};
-use crate::host::text::print;
-use crate::node::listen_checks::{self, IfUnavailable};
-use crate::node::{create, fast_server, new_server, systemd};
-use crate::tools::admin::tokens;
-use crate::types::{Timestamp, TokenRole, Width, limits};
+use okapifs_config::address::NodeAddress;
+use okapifs_config::node_dir::{NodeDir, make_dir, server_name};
+use okapifs_config::{ConfigFile, MonitorFile, ServerFile, find, turn};
+use okapifs_node::listen_checks::{self, IfUnavailable};
+use okapifs_node::{create, fast_server, new_server, systemd};
+use okapifs_protocol::crypto::Token;
+use okapifs_protocol::types::{Timestamp, TokenRole, Width, limits};
+use okapifs_runtime as env;
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_text::print;
+use okapifs_tools::admin::tokens;
 
 /// Create a new cluster with this machine as its first node.
 ///

@@ -3,9 +3,9 @@
 
 use std::path::PathBuf;
 
-use crate::host::agent::daemon::Daemon;
-use crate::host::config::node_dir::NodeDir;
-use crate::node::run_janitor;
+use okapifs_agent::daemon::Daemon;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_node::run_janitor;
 
 /// Compact and re-encode stripes in the background.
 ///

@@ -4,21 +4,21 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use crate::crypto::Token;
-use crate::env::system::node;
-use crate::host::config::address::{NodeAddress, resolve};
-use crate::host::config::node_dir::{NodeDir, make_dir};
-use crate::host::config::reachability::require_reachable_by;
-use crate::host::config::{ClientFile, ConfigFile, find, turn};
-use crate::host::text::print;
-use crate::node::join::{
+use okapifs_config::address::{NodeAddress, resolve};
+use okapifs_config::node_dir::{NodeDir, make_dir};
+use okapifs_config::reachability::require_reachable_by;
+use okapifs_config::{ClientFile, ConfigFile, find, turn};
+use okapifs_node::join::{
     add_disks, add_fast, ask, connect, new_keys, save, say_what_runs, write_node,
 };
-use crate::node::listen_checks::{self, IfUnavailable};
-use crate::node::{create, fast_server, new_server, rejoin, systemd};
-use crate::tools::admin::{block_on, tokens};
-use crate::types::TokenRole;
-use crate::wire::trust::server_name;
+use okapifs_node::listen_checks::{self, IfUnavailable};
+use okapifs_node::{create, fast_server, new_server, rejoin, systemd};
+use okapifs_protocol::crypto::Token;
+use okapifs_protocol::types::TokenRole;
+use okapifs_protocol::wire::trust::server_name;
+use okapifs_runtime::system::node;
+use okapifs_text::print;
+use okapifs_tools::admin::{block_on, tokens};
 
 /// Join this machine to a cluster as a node or a client.
 ///

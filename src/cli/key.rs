@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
-use crate::crypto::volume::MasterKey;
-use crate::env::system::files::write_atomic;
-use crate::host::config::find;
-use crate::host::text::{self, print};
-use crate::tools::admin::{self, Admin, payload};
-use crate::types::{ClusterId, MonitorRole};
-use crate::wire::admin::{Request, Response};
+use okapifs_config::find;
+use okapifs_protocol::crypto::volume::MasterKey;
+use okapifs_protocol::types::{ClusterId, MonitorRole};
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_runtime::system::files::write_atomic;
+use okapifs_text::{self as text, print};
+use okapifs_tools::admin::{self, Admin, payload};
 
 /// Back up or restore the master encryption key.
 ///

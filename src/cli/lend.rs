@@ -6,13 +6,13 @@ use std::path::PathBuf;
 
 use anyhow::{bail, ensure};
 
-use crate::host::config::{ConfigFile, ServerFile, find, turn};
-use crate::host::text::{print, size, words};
-use crate::node::lend::{as_server, create, drain, take_away};
-use crate::node::mount::lender::LentDir;
-use crate::tools::admin::block_on;
-use crate::wire::lending::Lending;
-use crate::wire::metadata::Request;
+use okapifs_config::{ConfigFile, ServerFile, find, turn};
+use okapifs_mount::lender::LentDir;
+use okapifs_node::lend::{as_server, create, drain, take_away};
+use okapifs_protocol::wire::lending::Lending;
+use okapifs_protocol::wire::metadata::Request;
+use okapifs_text::{print, size, words};
+use okapifs_tools::admin::block_on;
 
 /// The smallest size to lend. A smaller server would be nearly full from the start.
 const BYTES_MIN: u64 = 100_000_000;

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use crate::node::run_lent_server;
+use okapifs_node::run_lent_server;
 
 /// Run a client's lent server until the client's last mount ends.
 ///

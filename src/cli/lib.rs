@@ -1,4 +1,4 @@
-//! The command line.
+//! The command line. Start reading at `md5sum`, a short command.
 //!
 //! Each command has a file with its name, and the doc comment of its arguments is its help and its
 //! manual page. Options that several commands share are in `options`. A command parses its
@@ -67,7 +67,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::host::text::print;
+use okapifs_text::print;
 
 /// A distributed filesystem with erasure coding and automatic snapshots, for 3 to 100 machines.
 #[derive(Parser, Debug)]
@@ -173,14 +173,14 @@ impl Command {
 /// Parses the arguments, runs the command, and reports any error.
 pub fn main() -> ExitCode {
     #[cfg(target_env = "gnu")]
-    crate::env::system::name_service::avoid_modules_if_static();
+    okapifs_runtime::system::name_service::avoid_modules_if_static();
     let matches = help::grouped(Arguments::command()).get_matches();
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     start_log(&arguments);
     if arguments.command.is_daemon()
         || matches!(arguments.command, Command::Up(_) | Command::Gui(_))
     {
-        crate::env::system::panics::make_fatal();
+        okapifs_runtime::system::panics::make_fatal();
     }
     let failure = match arguments.command {
         Command::Mount(_) | Command::Umount(_) => mount::EXIT_FAILURE,

@@ -1,11 +1,11 @@
 //! `okapifs machine`: lists and retires whole machines.
 
 use super::options::consent;
-use crate::host::config::find;
-use crate::host::text::print;
-use crate::tools::admin::fleet::{Disks, Fleet};
-use crate::tools::admin::retirement::Retirement;
-use crate::tools::admin::{self, Admin, machines};
+use okapifs_config::find;
+use okapifs_text::print;
+use okapifs_tools::admin::fleet::{Disks, Fleet};
+use okapifs_tools::admin::retirement::Retirement;
+use okapifs_tools::admin::{self, Admin, machines};
 
 /// List the machines with their disks, or retire one.
 #[derive(clap::Subcommand, Debug)]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::CommandFactory;
 
-use crate::host::config::node_dir::make_dir;
+use okapifs_config::node_dir::make_dir;
 
 /// Write the manual pages into a directory.
 #[derive(clap::Args, Debug)]

@@ -7,7 +7,7 @@ use clap::CommandFactory;
 use clap::error::{ContextKind, ErrorKind};
 
 use super::Arguments;
-use crate::host::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
+use okapifs_config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
 
 /// Splits code into words as a shell would, up to the end of the first command.
 fn words(code: &str) -> Vec<String> {
@@ -57,7 +57,8 @@ fn is_mistake(error: &clap::Error, is_prose: bool) -> bool {
 
 #[test]
 fn every_command_line_in_the_manual_parses() {
-    let (root, mut parser) = (Path::new(env!("CARGO_MANIFEST_DIR")), Arguments::command());
+    let (root, mut parser) =
+        (Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")), Arguments::command());
     let dirs =
         ["", "docs", "docs/reference", "docs/internals"].map(|dir| fs::read_dir(root.join(dir)));
     let files = dirs.into_iter().flat_map(Result::unwrap).map(|entry| entry.unwrap().path());

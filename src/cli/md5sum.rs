@@ -6,8 +6,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 
-use crate::host::config::xattr;
-use crate::host::text::print;
+use okapifs_config::xattr;
+use okapifs_text::print;
 
 /// Print MD5 checksums of files on a mount, as md5sum(1) does.
 ///

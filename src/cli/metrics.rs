@@ -1,8 +1,8 @@
 //! `okapifs metrics`: prints metrics in Prometheus format.
 
-use crate::host::text::print;
-use crate::tools::admin;
-use crate::tools::metrics::collect;
+use okapifs_text::print;
+use okapifs_tools::admin;
+use okapifs_tools::metrics::collect;
 
 /// Print this machine's metrics in Prometheus format.
 ///

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 
-use crate::env::clock::{Clock, SystemClock};
-use crate::host::config::find::{self, Cluster};
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{MirrorEntry, MirrorsFile};
-use crate::host::text::path::quoted;
-use crate::host::text::{duration, print, when};
-use crate::node::mirrors::reschedule;
-use crate::tools::mirror::{self, Job};
+use okapifs_config::find::{self, Cluster};
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{MirrorEntry, MirrorsFile};
+use okapifs_node::mirrors::reschedule;
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_text::path::quoted;
+use okapifs_text::{duration, print, when};
+use okapifs_tools::mirror::{self, Job};
 
 /// Keep a plain copy of a directory on another disk, share or cluster.
 ///

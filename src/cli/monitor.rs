@@ -6,14 +6,14 @@ use anyhow::{bail, ensure};
 
 use super::options::RunOptions;
 use super::options::consent::Consent;
-use crate::env::system::lock::RunLock;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{find, turn};
-use crate::host::text::print;
-use crate::node::{listen_checks, new_monitor, run_monitor};
-use crate::tools::admin::fleet::Fleet;
-use crate::tools::admin::{self, Admin, machines, tables};
-use crate::wire::admin::{MonitorStatus, Request};
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{find, turn};
+use okapifs_node::{listen_checks, new_monitor, run_monitor};
+use okapifs_protocol::wire::admin::{MonitorStatus, Request};
+use okapifs_runtime::system::lock::RunLock;
+use okapifs_text::print;
+use okapifs_tools::admin::fleet::Fleet;
+use okapifs_tools::admin::{self, Admin, machines, tables};
 
 /// Manage the monitors, which store all file metadata.
 #[derive(clap::Subcommand, Debug)]

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use crate::host::agent::daemon::Daemon;
-use crate::host::text::print;
-use crate::node::mount::daemon;
-use crate::node::mount::options::{Options, Source};
-use crate::node::mount::request::{Launch, Request};
+use okapifs_agent::daemon::Daemon;
+use okapifs_mount::daemon;
+use okapifs_mount::options::{Options, Source};
+use okapifs_mount::request::{Launch, Request};
+use okapifs_text::print;
 
 /// The exit status that mount(8) expects from a failed mount.
 pub(super) const EXIT_FAILURE: u8 = 32;

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use crate::node::mount::keeper::{self, Orders};
+use okapifs_mount::keeper::{self, Orders};
 
 /// Hold a mount's FUSE connection open, and start its daemon again if that dies.
 ///

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 
-use crate::host::config::find;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::text::print;
-use crate::tools::admin::agent_link::AgentLink;
-use crate::tools::admin::block_on;
+use okapifs_config::find;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_text::print;
+use okapifs_tools::admin::agent_link::AgentLink;
+use okapifs_tools::admin::block_on;
 
 /// Send a test notification.
 ///

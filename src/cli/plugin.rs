@@ -1,6 +1,6 @@
 //! `okapifs plugin`: the volume plugin for Docker and Podman.
 
-use crate::containers::plugin;
+use okapifs_containers::plugin;
 
 /// Serve volumes to Docker and Podman.
 ///

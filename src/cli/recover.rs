@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use anyhow::ensure;
 
 use super::options::consent;
-use crate::env::system::raise_descriptor_limit;
-use crate::host::config::find;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::reachability::refuse_loopback;
-use crate::host::text::{print, when};
-use crate::node::listen_checks::{self, IfUnavailable};
-use crate::node::recover::{Decision, Recovery};
-use crate::tools::admin::{block_on, tables};
-use crate::tools::recover::{Census, Place, Plan, SilentMachine};
-use crate::wire::admin::listed;
+use okapifs_config::find;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::reachability::refuse_loopback;
+use okapifs_node::listen_checks::{self, IfUnavailable};
+use okapifs_node::recover::{Decision, Recovery};
+use okapifs_protocol::wire::admin::listed;
+use okapifs_runtime::system::raise_descriptor_limit;
+use okapifs_text::{print, when};
+use okapifs_tools::admin::{block_on, tables};
+use okapifs_tools::recover::{Census, Place, Plan, SilentMachine};
 
 /// Bring the cluster back after most or all of its monitors are lost.
 ///

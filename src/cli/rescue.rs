@@ -7,10 +7,10 @@ use std::process::ExitCode;
 use indicatif::ProgressBar;
 
 use super::key;
-use crate::env::system::raise_descriptor_limit;
-use crate::host::text::{print, when};
-use crate::tools::rescue::{Metadata, Request, Summary, Watch, rescue};
-use crate::wire::admin::counted;
+use okapifs_protocol::wire::admin::counted;
+use okapifs_runtime::system::raise_descriptor_limit;
+use okapifs_text::{print, when};
+use okapifs_tools::rescue::{Metadata, Request, Summary, Watch, rescue};
 
 /// Recover files offline from the storage servers' directories.
 ///

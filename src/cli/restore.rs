@@ -7,15 +7,15 @@ use std::time::SystemTime;
 
 use anyhow::bail;
 
-use crate::env::clock::local;
-use crate::env::system::beneath::Dir;
-use crate::host::agent::daemon::{asked_to_end, serving_runtime};
-use crate::host::config::find;
-use crate::host::text::{print, when};
-use crate::tools::admin;
-use crate::tools::restore::{self, Job, Mode, Progress, Report, Undo, Watcher, When};
-use crate::types::Ino;
-use crate::wire::admin::{Request, counted};
+use okapifs_agent::daemon::{asked_to_end, serving_runtime};
+use okapifs_config::find;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::admin::{Request, counted};
+use okapifs_runtime::clock::local;
+use okapifs_runtime::system::beneath::Dir;
+use okapifs_text::{print, when};
+use okapifs_tools::admin;
+use okapifs_tools::restore::{self, Job, Mode, Progress, Report, Undo, Watcher, When};
 
 /// Restore deleted files or earlier versions, or roll a directory back.
 ///

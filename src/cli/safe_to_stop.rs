@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
-use crate::host::text::print;
-use crate::tools::admin::losses;
-use crate::wire::admin::NEXT_REASON;
+use okapifs_protocol::wire::admin::NEXT_REASON;
+use okapifs_text::print;
+use okapifs_tools::admin::losses;
 
 /// Check whether servers can be stopped safely.
 ///

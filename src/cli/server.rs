@@ -4,18 +4,18 @@ use std::path::PathBuf;
 
 use super::options::RunOptions;
 use super::options::consent::Consent;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{find, turn};
-use crate::host::text::{print, words};
-use crate::node::new_server::Kind;
-use crate::node::{fast_server, listen_checks, moved_disks, new_server, run_server};
-use crate::tools::admin::duties;
-use crate::tools::admin::fleet::Fleet;
-use crate::tools::admin::forecast::{Forecast, Work};
-use crate::tools::admin::machines::{self, Intent};
-use crate::tools::admin::{self, Admin, tables};
-use crate::types::{ServerChanges, ServerDuty, ServerState, StorageClass, Weight};
-use crate::wire::admin::{Request, ServerStatus, listed};
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{find, turn};
+use okapifs_node::new_server::Kind;
+use okapifs_node::{fast_server, listen_checks, moved_disks, new_server, run_server};
+use okapifs_protocol::types::{ServerChanges, ServerDuty, ServerState, StorageClass, Weight};
+use okapifs_protocol::wire::admin::{Request, ServerStatus, listed};
+use okapifs_text::{print, words};
+use okapifs_tools::admin::duties;
+use okapifs_tools::admin::fleet::Fleet;
+use okapifs_tools::admin::forecast::{Forecast, Work};
+use okapifs_tools::admin::machines::{self, Intent};
+use okapifs_tools::admin::{self, Admin, tables};
 
 /// Manage the storage servers, which store file data as shards.
 #[derive(clap::Subcommand, Debug)]

@@ -9,11 +9,11 @@ use clap::CommandFactory;
 use clap_complete::Shell;
 
 use super::man;
-use crate::env::system::files::{EXECUTABLE, PUBLIC, remove_if_exists, write_atomic};
-use crate::host::config::find;
-use crate::host::config::node_dir::make_dir;
-use crate::host::text::print;
-use crate::node::{old_cluster, systemd};
+use okapifs_config::find;
+use okapifs_config::node_dir::make_dir;
+use okapifs_node::{old_cluster, systemd};
+use okapifs_runtime::system::files::{EXECUTABLE, PUBLIC, remove_if_exists, write_atomic};
+use okapifs_text::print;
 
 const MOUNT: &str = include_str!("../../mount-helpers/mount.okapifs");
 const UMOUNT: &str = include_str!("../../mount-helpers/umount.okapifs");

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 
-use crate::host::text::print;
-use crate::server;
+use okapifs_server as server;
+use okapifs_text::print;
 
 /// Inspect shard files offline.
 #[derive(clap::Args, Debug)]

@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
-use crate::host::text::print;
-use crate::tools::admin::losses;
-use crate::wire::admin::{Losses, counted};
+use okapifs_protocol::wire::admin::{Losses, counted};
+use okapifs_text::print;
+use okapifs_tools::admin::losses;
 
 /// Show which data would be lost or at risk if servers failed.
 #[derive(clap::Args, Debug)]

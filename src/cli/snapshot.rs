@@ -7,13 +7,13 @@ use serde_json::{Value, json};
 
 use super::defaults;
 use super::options::consent;
-use crate::host::config::find;
-use crate::host::text::{print, when};
-use crate::tools::admin::showing::Showing;
-use crate::tools::admin::{self, Admin, payload, unexpected};
-use crate::types::VolumeId;
-use crate::wire::admin::{Request, Response, SnapshotStatus, counted, listed};
-use crate::wire::retention::time_left;
+use okapifs_config::find;
+use okapifs_protocol::types::VolumeId;
+use okapifs_protocol::wire::admin::{Request, Response, SnapshotStatus, counted, listed};
+use okapifs_protocol::wire::retention::time_left;
+use okapifs_text::{print, when};
+use okapifs_tools::admin::showing::Showing;
+use okapifs_tools::admin::{self, Admin, payload, unexpected};
 
 /// Create, delete and list snapshots of volumes.
 ///

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 
-use crate::host::config::find;
-use crate::host::text::print;
-use crate::tools::admin::report::{Report, unit_state};
-use crate::tools::admin::{self, Admin, summary, tables};
-use crate::types::Health;
-use crate::wire::admin::{Status, counted};
-use crate::wire::agent::{UnitState, UnitStatus};
+use okapifs_config::find;
+use okapifs_protocol::types::Health;
+use okapifs_protocol::wire::admin::{Status, counted};
+use okapifs_protocol::wire::agent::{UnitState, UnitStatus};
+use okapifs_text::print;
+use okapifs_tools::admin::report::{Report, unit_state};
+use okapifs_tools::admin::{self, Admin, summary, tables};
 
 /// How long the monitors may take to answer `--check`.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
@@ -191,7 +191,7 @@ fn chosen(rows: Vec<Vec<String>>, columns: &[&str], long: bool) -> Vec<Vec<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ServerState;
+    use okapifs_protocol::types::ServerState;
 
     fn status(health: Health, reasons: &[&str]) -> Status {
         let json = serde_json::json!({

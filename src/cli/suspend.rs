@@ -5,7 +5,7 @@ use std::thread;
 
 use anyhow::Context;
 
-use crate::node::mount::flush_status::{FlushWaiter, Occasion};
+use okapifs_mount::flush_status::{FlushWaiter, Occasion};
 
 /// Prepare all mounts on this machine for system sleep.
 ///

@@ -6,9 +6,9 @@ use std::path::{self, Path, PathBuf};
 use anyhow::{Context, bail};
 
 use super::defaults;
-use crate::env::system::mount_sync::sync_and_report;
-use crate::host::config::xattr;
-use crate::types::limits::REVOKED_ATTRIBUTE;
+use okapifs_config::xattr;
+use okapifs_protocol::types::limits::REVOKED_ATTRIBUTE;
+use okapifs_runtime::system::mount_sync::sync_and_report;
 
 /// Flush a mount's buffered writes and wait until they are durable.
 ///

@@ -3,14 +3,14 @@
 use anyhow::bail;
 
 use super::options::policy;
-use crate::env::clock::{Clock, SystemClock};
-use crate::host::config::address::NodeAddress;
-use crate::host::config::find;
-use crate::host::text::{duration, print, when, words};
-use crate::tools::admin::tokens::{self, hex, id_of};
-use crate::tools::admin::{self, Admin};
-use crate::types::{ClientPolicy, MonitorGrant, TokenGrant, TokenHash, TokenRole};
-use crate::wire::trust::{FOREVER_S, NEVER_S, Request, Terms, TokenEntry};
+use okapifs_config::address::NodeAddress;
+use okapifs_config::find;
+use okapifs_protocol::types::{ClientPolicy, MonitorGrant, TokenGrant, TokenHash, TokenRole};
+use okapifs_protocol::wire::trust::{FOREVER_S, NEVER_S, Request, Terms, TokenEntry};
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_text::{duration, print, when, words};
+use okapifs_tools::admin::tokens::{self, hex, id_of};
+use okapifs_tools::admin::{self, Admin};
 
 /// The default lifetime of a single-use token.
 const LIFETIME_S: u64 = 3600;

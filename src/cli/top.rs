@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
-use crate::host::config::find;
-use crate::host::text::print;
-use crate::tools::activity::top::{self, Top};
-use crate::tools::admin::{self, Admin};
-use crate::tools::metrics::collect;
-use crate::tools::metrics::sample::{Sample, samples};
-use crate::wire::activity::Grouping;
+use okapifs_config::find;
+use okapifs_protocol::wire::activity::Grouping;
+use okapifs_text::print;
+use okapifs_tools::activity::top::{self, Top};
+use okapifs_tools::admin::{self, Admin};
+use okapifs_tools::metrics::collect;
+use okapifs_tools::metrics::sample::{Sample, samples};
 
 /// Show the live load of local mounts, or of the programs on all machines.
 ///
@@ -223,7 +223,7 @@ fn millis(seconds: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::metrics::{Durations, Page};
+    use okapifs_runtime::metrics::{Durations, Page};
 
     #[test]
     fn rows_show_the_activity_between_two_samples() {

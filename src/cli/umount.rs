@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use crate::env::system::mount_sync::sync_mount;
-use crate::fuse;
-use crate::host::text::print;
-use crate::node::mount::flush_status::{FlushWaiter, Occasion};
+use okapifs_fuse as fuse;
+use okapifs_mount::flush_status::{FlushWaiter, Occasion};
+use okapifs_runtime::system::mount_sync::sync_mount;
+use okapifs_text::print;
 
 /// How long to wait for the cluster if the mount's daemon cannot report on its flush.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);

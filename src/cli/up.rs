@@ -16,28 +16,28 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::options::Restarts;
-use crate::env::task;
-use crate::fuse::{self, MountError};
-use crate::gui::links;
-use crate::host::agent::daemon::asked_to_end;
-use crate::host::agent::stages::{Role, Unit};
-use crate::host::config::node_dir::{AGENT, NodeDir, make_dir, mount_unit};
-use crate::host::config::{find, turn};
-use crate::host::text::path::quoted;
-use crate::host::text::print;
-use crate::node::deadline::{Deadline, READY_TIMEOUT};
-use crate::node::listen::{Stopped, Target};
-use crate::node::prepare::{Prepared, Shape, mistyped, mountpoints, prepare};
-use crate::node::readiness::{
+use okapifs_agent::daemon::asked_to_end;
+use okapifs_agent::stages::{Role, Unit};
+use okapifs_config::node_dir::{AGENT, NodeDir, make_dir, mount_unit};
+use okapifs_config::{find, turn};
+use okapifs_fuse::{self as fuse, MountError};
+use okapifs_gui::links;
+use okapifs_node::deadline::{Deadline, READY_TIMEOUT};
+use okapifs_node::listen::{Stopped, Target};
+use okapifs_node::prepare::{Prepared, Shape, mistyped, mountpoints, prepare};
+use okapifs_node::readiness::{
     self, MONITOR_COUNTS, known_outlook, no_majority, role, unseen, wait_until_all_works,
 };
-use crate::node::{agent, stop, systemd, units};
-use crate::tools::admin::agent_link::AgentLink;
-use crate::tools::admin::fleet::Fleet;
-use crate::tools::admin::quorum::LocalMonitors;
-use crate::tools::admin::{self, Admin, summary, tokens};
-use crate::types::{Width, limits};
-use crate::wire::trust::Terms;
+use okapifs_node::{agent, stop, systemd, units};
+use okapifs_protocol::types::{Width, limits};
+use okapifs_protocol::wire::trust::Terms;
+use okapifs_runtime::task;
+use okapifs_text::path::quoted;
+use okapifs_text::print;
+use okapifs_tools::admin::agent_link::AgentLink;
+use okapifs_tools::admin::fleet::Fleet;
+use okapifs_tools::admin::quorum::LocalMonitors;
+use okapifs_tools::admin::{self, Admin, summary, tokens};
 
 /// Create, start and mount a cluster on this machine.
 ///

@@ -3,9 +3,9 @@
 
 use std::path::PathBuf;
 
-use crate::host::config::find;
-use crate::host::config::node_dir::NodeDir;
-use crate::node::upgrade::{self, OnScan};
+use okapifs_config::find;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_node::upgrade::{self, OnScan};
 
 /// Restart this machine's processes with the newly installed okapifs.
 ///

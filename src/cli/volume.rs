@@ -8,16 +8,18 @@ use anyhow::{Context, bail, ensure};
 
 use super::options::consent;
 use super::{key, snapshot, volume_delete};
-use crate::host::config::find;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::text::print;
-use crate::host::text::volume::{bytes, class, days, files};
-use crate::tools::admin::forecast::{Forecast, Work};
-use crate::tools::admin::volumes::Volume;
-use crate::tools::admin::{self, Admin, OutcomeUnknown, block_on, protection};
-use crate::types::{Ino, Limit, Sealing, StorageClass, VolumeChanges, VolumeId};
-use crate::wire::admin::{Request, ServerStatus, VolumeOutlook, VolumeStatus, counted, listed};
-use crate::wire::retention::{self, Weakening};
+use okapifs_config::find;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_protocol::types::{Ino, Limit, Sealing, StorageClass, VolumeChanges, VolumeId};
+use okapifs_protocol::wire::admin::{
+    Request, ServerStatus, VolumeOutlook, VolumeStatus, counted, listed,
+};
+use okapifs_protocol::wire::retention::{self, Weakening};
+use okapifs_text::print;
+use okapifs_text::volume::{bytes, class, days, files};
+use okapifs_tools::admin::forecast::{Forecast, Work};
+use okapifs_tools::admin::volumes::Volume;
+use okapifs_tools::admin::{self, Admin, OutcomeUnknown, block_on, protection};
 
 /// Manage volumes: directories with their own redundancy and quotas.
 #[derive(clap::Subcommand, Debug)]

@@ -11,16 +11,16 @@ use anyhow::{Context, bail, ensure};
 use rustix::io::Errno;
 
 use super::options::consent;
-use crate::env::system::beneath::{Dir, PathError};
-use crate::env::task;
-use crate::host::config::find::{self, Cluster};
-use crate::host::text::print;
-use crate::node::locked_volume;
-use crate::tools::admin::volumes::Volume;
-use crate::tools::admin::{self, Admin, payload};
-use crate::types::{Sealing, VolumeId};
-use crate::wire::admin::{Request, Response, counted};
-use crate::wire::containers;
+use okapifs_config::find::{self, Cluster};
+use okapifs_node::locked_volume;
+use okapifs_protocol::types::{Sealing, VolumeId};
+use okapifs_protocol::wire::admin::{Request, Response, counted};
+use okapifs_protocol::wire::containers;
+use okapifs_runtime::system::beneath::{Dir, PathError};
+use okapifs_runtime::task;
+use okapifs_text::print;
+use okapifs_tools::admin::volumes::Volume;
+use okapifs_tools::admin::{self, Admin, payload};
 
 /// How often the deletion of an encrypted volume is announced again.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);

@@ -5,13 +5,13 @@ use std::time::Instant;
 
 use serde_json::json;
 
-use crate::env::clock::{Clock, SystemClock};
-use crate::host::text::path::{self, quoted};
-use crate::host::text::{print, when};
-use crate::tools::watch::Watcher;
-use crate::tools::watch::inotify::Notifier;
-use crate::wire::feed::{Change, Kind};
-use crate::wire::path::joined;
+use okapifs_protocol::wire::feed::{Change, Kind};
+use okapifs_protocol::wire::path::joined;
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_text::path::{self, quoted};
+use okapifs_text::{print, when};
+use okapifs_tools::watch::Watcher;
+use okapifs_tools::watch::inotify::Notifier;
 
 /// Follow the changes that any machine makes below a directory.
 ///

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 
-use crate::host::config::find;
-use crate::host::text::print;
-use crate::tools::admin::extents::{metadata, server_text, slice, slices};
-use crate::tools::admin::{self, Admin};
-use crate::types::{Extent, Ino, PlacementMap, StripeId, StripeRecord};
+use okapifs_config::find;
+use okapifs_protocol::types::{Extent, Ino, PlacementMap, StripeId, StripeRecord};
+use okapifs_text::print;
+use okapifs_tools::admin::extents::{metadata, server_text, slice, slices};
+use okapifs_tools::admin::{self, Admin};
 
 /// Show which servers store a file's data.
 ///

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use crate::host::config::find;
-use crate::host::text::print;
-use crate::tools::activity::who::Who;
-use crate::tools::admin;
+use okapifs_config::find;
+use okapifs_text::print;
+use okapifs_tools::activity::who::Who;
+use okapifs_tools::admin;
 
 /// Show the locks, writers and waiting programs on all machines.
 ///

@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-use crate::host::config::{find, xattr};
-use crate::host::text::print;
-use crate::tools::admin::extents::{metadata, slice, slices};
-use crate::tools::admin::fleet::Fleet;
-use crate::tools::admin::safety::Safety;
-use crate::tools::admin::{self, Admin, payload, summary};
-use crate::types::{Ino, StripeRecord};
-use crate::wire::admin::{Request, Response, Status};
-use crate::wire::shards::ShardId;
+use okapifs_config::{find, xattr};
+use okapifs_protocol::types::{Ino, StripeRecord};
+use okapifs_protocol::wire::admin::{Request, Response, Status};
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_text::print;
+use okapifs_tools::admin::extents::{metadata, slice, slices};
+use okapifs_tools::admin::fleet::Fleet;
+use okapifs_tools::admin::safety::Safety;
+use okapifs_tools::admin::{self, Admin, payload, summary};
 
 /// Show how many server failures a file can survive now, and why.
 #[derive(clap::Args, Debug)]

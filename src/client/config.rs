@@ -4,14 +4,14 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::crypto::Credentials;
-use crate::env::system::lock::LockError;
-use crate::env::system::renewal::RenewError;
-use crate::env::system::rpc;
-use crate::types::Errno;
-use crate::types::Ino;
-use crate::wire::claims::Hold;
-use crate::wire::metadata::Refusal;
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::Errno;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::claims::Hold;
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_runtime::net::renewal::RenewError;
+use okapifs_runtime::net::rpc;
+use okapifs_runtime::system::lock::LockError;
 
 /// A callback that saves the `host:port` addresses of the monitors that the client has reached.
 pub type Remember = Arc<dyn Fn(&[String]) + Send + Sync>;
@@ -44,28 +44,28 @@ pub struct Config {
 
 /// How a mount presents the filesystem: the mount options that the public [`Config`] lacks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct View {
+pub struct View {
     /// The snapshot to show instead of the present.
-    pub(crate) snapshot: Option<String>,
-    pub(crate) snapdir: Snapdir,
+    pub snapshot: Option<String>,
+    pub snapdir: Snapdir,
     /// Whether changes of names and attributes are durable when their calls return.
-    pub(crate) dirsync: bool,
+    pub dirsync: bool,
     /// Whether a directory's fsync leaves the data of files unsaved (`fsync_dir=names`).
-    pub(crate) fsyncs_only_names: bool,
+    pub fsyncs_only_names: bool,
     /// Whether programs may open a SQLite database in WAL mode while another mount uses it.
-    pub(crate) no_wal_guard: bool,
+    pub no_wal_guard: bool,
     /// Whether the client's ID map also applies to the entries of ACLs.
-    pub(crate) maps_acls: bool,
+    pub maps_acls: bool,
     /// The directory that an earlier process has mounted. It may no longer have the configured
     /// path.
-    pub(crate) root: Option<Ino>,
+    pub root: Option<Ino>,
     /// With a hold, the mount gets no new session once another mount has had the volume.
-    pub(crate) hold: Option<Hold>,
+    pub hold: Option<Hold>,
 }
 
 /// The name of the directory that lists snapshots.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Snapdir {
+pub enum Snapdir {
     /// `.snapshot`.
     #[default]
     Usual,

@@ -32,16 +32,16 @@ use super::write::flusher::Flusher;
 use super::write::lost_found::LostFound;
 use super::write::pipeline;
 use super::write::placer::Placer;
-use crate::env::clock::{Clock, SleeplessClock};
-use crate::env::system::lock::{LockError, RunLock};
-use crate::env::system::monitors::MonitorLinks;
-use crate::env::system::node;
-use crate::env::system::renewal::Renewal;
-use crate::env::task;
-use crate::types::{Errno, FileKind, Incarnation, Ino, Program, SessionId};
-use crate::wire::metadata::{ClientInfo, Notice, Request, Response};
-use crate::wire::mutations::Op;
-use crate::wire::queries::{Answer, Query};
+use okapifs_protocol::types::{Errno, FileKind, Incarnation, Ino, Program, SessionId};
+use okapifs_protocol::wire::metadata::{ClientInfo, Notice, Request, Response};
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_protocol::wire::queries::{Answer, Query};
+use okapifs_runtime::clock::{Clock, SleeplessClock};
+use okapifs_runtime::net::monitors::MonitorLinks;
+use okapifs_runtime::net::renewal::Renewal;
+use okapifs_runtime::system::lock::{LockError, RunLock};
+use okapifs_runtime::system::node;
+use okapifs_runtime::task;
 
 /// How long the client keeps trying to reach a monitor at startup.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +65,7 @@ impl Fs {
     }
 
     /// Like [`Self::connect`], but with a given view of the snapshots and memory budget.
-    pub(crate) async fn connect_with(
+    pub async fn connect_with(
         config: Config,
         view: &View,
         memory: MemoryBudget,
@@ -74,7 +74,7 @@ impl Fs {
     }
 
     /// Like [`Self::connect_with`], but lets a test `wrap` the link to the monitors.
-    pub(crate) async fn connect_through(
+    pub async fn connect_through(
         config: Config,
         view: &View,
         memory: MemoryBudget,
@@ -107,7 +107,7 @@ impl Fs {
 
     /// Builds a client on the journal of a process that has died. This waits for no monitor, so
     /// that programs can be killed and the filesystem unmounted while the cluster is unreachable.
-    pub(crate) fn restart(
+    pub fn restart(
         config: Config,
         view: &View,
         memory: MemoryBudget,

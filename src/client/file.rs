@@ -27,18 +27,18 @@ use super::session::Session;
 use super::write::core::buffer::WriteBuffer;
 use super::write::core::commit_queue::FreezeSeq;
 use super::write::core::cut::Cut;
-use crate::env::is_small;
-use crate::env::wait;
-use crate::types::{Attr, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
-use crate::wire::lost_attrs::LostAttrs;
-use crate::wire::mutations::{HeldAttrs, LastPiece};
-use crate::wire::queries::MapSlice;
+use okapifs_protocol::types::{Attr, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
+use okapifs_protocol::wire::lost_attrs::LostAttrs;
+use okapifs_protocol::wire::mutations::{HeldAttrs, LastPiece};
+use okapifs_protocol::wire::queries::MapSlice;
+use okapifs_runtime::is_small;
+use okapifs_runtime::wait;
 
 #[derive(Debug)]
-pub(crate) struct File {
-    pub(crate) ino: Ino,
+pub struct File {
+    pub ino: Ino,
     /// The file's mutable state.
-    pub(crate) state: Mutex<FileState, { rank::FILE_STATE }, StateInvariants>,
+    pub state: Mutex<FileState, { rank::FILE_STATE }, StateInvariants>,
     /// Notified after every state change that a task may be waiting for.
     pub(crate) changed: Notify,
     /// Held while changing the content, so that changes run one at a time and each sees the
@@ -52,13 +52,13 @@ pub(crate) struct File {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct FileState {
-    pub(crate) grant: Grant,
+pub struct FileState {
+    pub grant: Grant,
     pub(crate) tenure: Tenure,
     /// The session that last received the grant. Dirty and frozen data belongs to that session.
     pub(crate) session: SessionId,
     /// The number of running operations that rely on that session's grant.
-    pub(crate) users: u32,
+    pub users: u32,
     /// The attributes last received from the monitors, updated by our commits since then.
     pub(crate) base: Option<Attr>,
     /// The time of the last read, until the monitors have recorded it.
@@ -66,17 +66,17 @@ pub(crate) struct FileState {
     /// The file was truncated to zero, and the flush of its new content has not started yet.
     pub(crate) emptied: bool,
     pub(crate) map: FileMap,
-    pub(crate) buffer: WriteBuffer,
+    pub buffer: WriteBuffer,
     /// When a program last wrote, or set attributes that wait for a commit.
     pub(crate) last_write: Duration,
     /// The growing run was begun by a write that could not wait for the backlog.
     pub(crate) is_unthrottled: bool,
     /// Frozen data that is not yet committed, oldest first.
-    pub(crate) frozen: Vec<FrozenPart>,
+    pub frozen: Vec<FrozenPart>,
     /// A rename that waits for the file's last commit.
     pub(crate) rider: Option<Box<Rider>>,
     /// The number of commands in flight, other than commits, that change a range of the file.
-    pub(crate) changing: u32,
+    pub changing: u32,
     /// Whether the file is in the flusher's list of dirty files.
     pub(crate) listed: bool,
     pub(crate) handles: u32,
@@ -89,7 +89,7 @@ pub(crate) struct FileState {
     pub(crate) pin: Pin,
     /// The file's last name was removed, so nothing needs to be committed once it is closed.
     pub(crate) gone: bool,
-    pub(crate) failures: Failures,
+    pub failures: Failures,
     /// How often data of this file was parked, or a replay has lost its attributes or its name.
     pub(crate) replay_losses: u64,
     /// When its data was last replayed, and the value of `replay_losses` then.
@@ -99,7 +99,7 @@ pub(crate) struct FileState {
 
 /// The bytes of a file that are in one frozen stripe.
 #[derive(Debug)]
-pub(crate) struct FrozenPart {
+pub struct FrozenPart {
     pub(crate) seq: FreezeSeq,
     /// When the oldest byte was written, by the client's own clock.
     pub(crate) born: Duration,
@@ -126,7 +126,7 @@ impl File {
     }
 
     /// Waits until `ready` returns a value. It is called at once and after every state change.
-    pub(crate) async fn when<T>(&self, mut ready: impl FnMut(&mut FileState) -> Option<T>) -> T {
+    pub async fn when<T>(&self, mut ready: impl FnMut(&mut FileState) -> Option<T>) -> T {
         wait::until(&self.changed, || ready(&mut self.state.lock())).await
     }
 
@@ -177,7 +177,7 @@ impl Drop for Changing<'_> {
 
 /// The rules that span several fields of a [`FileState`].
 #[derive(Debug, Default)]
-pub(crate) struct StateInvariants;
+pub struct StateInvariants;
 
 impl Invariants<FileState> for StateInvariants {
     fn check(state: &FileState) {
@@ -220,7 +220,7 @@ impl FileState {
 
     /// Like [`Self::is_clean`], but considers only data written up to `moment`. A cut counts as
     /// unsaved until the monitors have answered it.
-    pub(crate) fn is_flushed(&self, moment: Duration) -> bool {
+    pub fn is_flushed(&self, moment: Duration) -> bool {
         self.grant.replay().is_none()
             && self.cut().is_none()
             && self.frozen.iter().all(|part| part.born > moment)

@@ -31,11 +31,11 @@ use super::mutex::Mutex;
 use super::session::{Session, unpack, wrong_reply};
 use super::write::core::replay::Replay;
 use super::write::flusher::Flusher;
-use crate::env::task;
-use crate::env::wait;
-use crate::types::{Attr, Errno, Ino, SessionId, Timestamp};
-use crate::wire::mutations::{Op, Reply};
-use crate::wire::queries::Query;
+use okapifs_protocol::types::{Attr, Errno, Ino, SessionId, Timestamp};
+use okapifs_protocol::wire::mutations::{Op, Reply};
+use okapifs_protocol::wire::queries::Query;
+use okapifs_runtime::task;
+use okapifs_runtime::wait;
 
 /// How long to remember a recall of a grant that we do not hold. The grant may still be in flight.
 const EARLY_RECALL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,7 +1,7 @@
 //! The janitor: a client without a mount that compacts stripes and re-encodes them at another
 //! width.
 //!
-//! The monitors assign the work in portions ([`wire::compaction`](crate::wire::compaction)). The
+//! The monitors assign the work in portions ([`wire::compaction`](okapifs_protocol::wire::compaction)). The
 //! janitor reads the extents of a portion, packs them in file order
 //! ([`core::repack`](super::core::repack)), stores them like any written data
 //! ([`placer`](super::write::placer)), and replaces the old extents in the files' maps. If the
@@ -36,16 +36,16 @@ use super::read::fetcher::Unreadable;
 use super::session::{Session, wrong_reply};
 use super::write::core::tier::Tier;
 use super::write::placer::Placer;
-use crate::crypto::Credentials;
-use crate::env::clock::SystemClock;
-use crate::env::sometimes;
-use crate::env::system::lock::RunLock;
-use crate::env::task::JoinSet;
-use crate::types::limits::STRIPE_BYTES_MAX;
-use crate::types::{Errno, StripeId, StripePiece, StripeRecord, VolumeId, Width};
-use crate::wire::compaction::{Portion, Relocate, is_worth_the_reserve, live_bytes};
-use crate::wire::metadata::{Attach, ClientInfo, Refusal, Request, Response};
-use crate::wire::mutations::{Op, Reply};
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
+use okapifs_protocol::types::{Errno, StripeId, StripePiece, StripeRecord, VolumeId, Width};
+use okapifs_protocol::wire::compaction::{Portion, Relocate, is_worth_the_reserve, live_bytes};
+use okapifs_protocol::wire::metadata::{Attach, ClientInfo, Refusal, Request, Response};
+use okapifs_protocol::wire::mutations::{Op, Reply};
+use okapifs_runtime::clock::SystemClock;
+use okapifs_runtime::sometimes;
+use okapifs_runtime::system::lock::RunLock;
+use okapifs_runtime::task::JoinSet;
 
 /// How often the janitor asks for work.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -115,7 +115,7 @@ struct Janitor {
 
 /// The reason why a portion was not rewritten.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RewriteError {
+pub enum RewriteError {
     #[error("the monitors refuse the janitor: {0}")]
     Refused(#[from] Refusal),
     /// A stripe written now would soon have to be rewritten again.
@@ -219,7 +219,7 @@ impl Janitor {
     }
 }
 
-pub(crate) struct Rewriter {
+pub struct Rewriter {
     session: Arc<Session>,
     avoided: Arc<Avoided>,
     placer: Placer,
@@ -229,11 +229,7 @@ pub(crate) struct Rewriter {
 }
 
 impl Rewriter {
-    pub(crate) fn new(
-        session: Arc<Session>,
-        shards: Arc<dyn Shards>,
-        avoided: Arc<Avoided>,
-    ) -> Self {
+    pub fn new(session: Arc<Session>, shards: Arc<dyn Shards>, avoided: Arc<Avoided>) -> Self {
         shards.update(&session.placement());
         let placer = Placer::new(Arc::clone(&session), Arc::clone(&shards), Arc::clone(&avoided));
         let (of_blocks, aside) = (Arc::clone(&shards), Arc::clone(&avoided));
@@ -245,7 +241,7 @@ impl Rewriter {
     }
 
     /// Rewrites a portion, except for extents that are overwritten meanwhile or cannot be read.
-    pub(crate) async fn rewrite(&self, portion: Portion) -> Result<(), RewriteError> {
+    pub async fn rewrite(&self, portion: Portion) -> Result<(), RewriteError> {
         // The volume's width or key may have just changed, which may be the reason for this work.
         self.session.renew().await;
         self.session.doubt_keys();

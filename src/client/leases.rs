@@ -25,12 +25,12 @@ use super::core::contact::{GrantTerm, SharedTerm};
 use super::core::metadata_cache::{ChangeEffects, FillToken, Invalidation, MetadataCache};
 use super::core::unanswered::{Subject, Unanswered};
 use super::mutex::{Mutex, rank};
-use crate::env::task;
-use crate::types::timing::KERNEL_TIMEOUT;
-use crate::types::{Attr, Errno, Ino, LeaseStamp};
-use crate::wire::leases::{Aftermath, Leased};
-use crate::wire::mutations::{Op, Reply};
-use crate::wire::queries::{Answer, Query, Space};
+use okapifs_protocol::types::timing::KERNEL_TIMEOUT;
+use okapifs_protocol::types::{Attr, Errno, Ino, LeaseStamp};
+use okapifs_protocol::wire::leases::{Aftermath, Leased};
+use okapifs_protocol::wire::mutations::{Op, Reply};
+use okapifs_protocol::wire::queries::{Answer, Query, Space};
+use okapifs_runtime::task;
 
 /// How long to wait for the kernel to drop pages. A read that has a page locked may be waiting for
 /// servers.
@@ -93,7 +93,7 @@ pub struct Stale {
 }
 
 #[derive(Default)]
-pub(crate) struct Leases {
+pub struct Leases {
     pub(super) cache: Mutex<MetadataCache, { rank::METADATA_CACHE }>,
     unanswered: Mutex<Unanswered>,
     pub(super) kernel: OnceLock<Arc<dyn Kernel>>,
@@ -199,7 +199,7 @@ impl Leases {
         self.kernel.get().map_or(0, |kernel| kernel.progress())
     }
 
-    pub(crate) async fn hear_kernel_out(&self) {
+    pub async fn hear_kernel_out(&self) {
         if let Some(kernel) = self.kernel.get() {
             kernel.hear_out().await;
         }

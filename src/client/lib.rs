@@ -1,7 +1,7 @@
 //! The client: a filesystem built on requests to the monitors and the storage servers.
 //!
 //! The FUSE adapter calls [`Fs`]. Metadata comes from the monitors, and data goes directly to and
-//! from the storage servers.
+//! from the storage servers. Start reading at [`fs`].
 //!
 //! | topic | modules |
 //! |---|---|
@@ -32,7 +32,7 @@
 //! The async mutex `File::order` is taken before the file's grant and before `File::state`. An
 //! operation on two files locks the lower inode number first. Recalls never take `File::order`.
 
-pub(crate) mod activity;
+pub mod activity;
 mod config;
 mod connect;
 mod core;
@@ -42,11 +42,11 @@ mod files;
 pub mod fs;
 mod grants;
 pub mod janitor;
-pub(crate) mod journal;
+pub mod journal;
 mod leases;
 mod locks;
 mod mutex;
-pub(crate) mod net;
+pub mod net;
 mod prefetch;
 mod read;
 mod recalls;
@@ -54,18 +54,18 @@ mod reconnect;
 mod rider;
 mod session;
 mod snapshot_dir;
-pub(crate) mod write;
+pub mod write;
 
-pub(crate) use self::core::memory::MemoryBudget;
+pub use self::core::memory::MemoryBudget;
 pub use self::core::metadata_cache::{FillToken, Invalidation, MetadataCache};
 pub use config::{Config, ConnectError, Remember};
-pub(crate) use config::{Snapdir, View};
+pub use config::{Snapdir, View};
 pub use deferred_ops::delegations::DeferredOps;
 pub use fs::Fs;
 pub use leases::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
-pub(crate) use locks::wal::WalFile;
-#[cfg(test)]
-pub(crate) use session::SessionRow;
+pub use locks::wal::WalFile;
+#[cfg(any(test, feature = "testing"))]
+pub use session::SessionRow;
 
 #[cfg(test)]
 mod tests;

@@ -34,7 +34,7 @@ pub(crate) mod rank {
 }
 
 /// Rules that a locked value must satisfy whenever its guard drops.
-pub(crate) trait Invariants<T: ?Sized> {
+pub trait Invariants<T: ?Sized> {
     /// Panics if a rule is broken. Only builds with debug assertions call this.
     fn check(value: &T);
 }
@@ -44,7 +44,7 @@ impl<T: ?Sized> Invariants<T> for () {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Mutex<T, const RANK: usize = { rank::LEAF }, I = ()>(
+pub struct Mutex<T, const RANK: usize = { rank::LEAF }, I = ()>(
     parking_lot::Mutex<T>,
     PhantomData<I>,
 );
@@ -58,7 +58,7 @@ impl<T, const RANK: usize, I: Invariants<T>> Mutex<T, RANK, I> {
     }
 
     #[cfg_attr(debug_assertions, track_caller)]
-    pub(crate) fn lock(&self) -> MutexGuard<'_, T, RANK, I> {
+    pub fn lock(&self) -> MutexGuard<'_, T, RANK, I> {
         Guard { _held: Held::enter(), inner: self.0.lock(), invariants: PhantomData }
     }
 }
@@ -84,7 +84,7 @@ impl<T, const RANK: usize> RwLock<T, RANK> {
 }
 
 #[must_use = "the lock is released when its guard drops"]
-pub(crate) struct Guard<G: Deref, const RANK: usize, I: Invariants<G::Target>> {
+pub struct Guard<G: Deref, const RANK: usize, I: Invariants<G::Target>> {
     _held: Held<RANK>,
     inner: G,
     invariants: PhantomData<I>,

@@ -21,10 +21,10 @@ use super::file::File;
 use super::files::Files;
 use super::leases::{Leases, PAGE_INVALIDATION_TIMEOUT, Returns, Stale};
 use super::session::Session;
-use crate::env::task;
-use crate::types::{FileKind, Ino, LeaseStamp};
-use crate::wire::leases::GiveBack;
-use crate::wire::metadata::{PINS_MAX, Request};
+use okapifs_protocol::types::{FileKind, Ino, LeaseStamp};
+use okapifs_protocol::wire::leases::GiveBack;
+use okapifs_protocol::wire::metadata::{PINS_MAX, Request};
+use okapifs_runtime::task;
 
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 /// An inode counts as contended for this long after a recall.
@@ -182,7 +182,7 @@ impl Leases {
     /// invalidating them would do harm. A reader of such a file may have been waiting for its size
     /// since before the leader died, and the kernel ignores the reply to a request that is older
     /// than the inode's last invalidation. The program would then read only up to the old size.
-    pub(crate) async fn clear(&self, files: &Files, now: Duration) {
+    pub async fn clear(&self, files: &Files, now: Duration) {
         let _running = self.clearings.subscribe();
         let invalid = self.cache.lock().clear();
         *self.returns.lock() = Returns::default();

@@ -2,14 +2,14 @@
 //!
 //! A rename waits for its file's commit, and a clone waits for the deferred operations. Instead of
 //! waiting for that reply and then sending a request of its own, the call leaves a [`Rider`] for
-//! the sending task, which appends it to a [chain](crate::wire::metadata::Request::Chain). If the
+//! the sending task, which appends it to a [chain](okapifs_protocol::wire::metadata::Request::Chain). If the
 //! rider is dropped or not tried, the call sends its change as usual.
 
 use tokio::sync::oneshot;
 
 use super::journal::requests;
-use crate::types::{Errno, SessionId};
-use crate::wire::mutations::{Op, Reply};
+use okapifs_protocol::types::{Errno, SessionId};
+use okapifs_protocol::wire::mutations::{Op, Reply};
 
 pub(crate) type Replies = Vec<Result<Reply, Errno>>;
 

@@ -22,9 +22,9 @@ use md5::{Digest, Md5};
 
 use super::journal::{Journal, JournaledMap, tables};
 use super::mutex::{Mutex, rank};
-use crate::types::{Attr, DataVersion, FileKind, Ino, Timestamp};
-use crate::wire::mutations::Op;
-use crate::wire::queries::{Answer, Query, SnapshotEntry, SnapshotId};
+use okapifs_protocol::types::{Attr, DataVersion, FileKind, Ino, Timestamp};
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_protocol::wire::queries::{Answer, Query, SnapshotEntry, SnapshotId};
 
 /// For a file with several names, this many of the directories that it was found in are remembered.
 const FOUND_IN_MAX: usize = 16;
@@ -374,7 +374,7 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
     subject.is_past()
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl SnapshotDirs {
     pub(crate) fn audit(&self, audit: &mut super::journal::audit::Audit) {
         audit.compare_map(&self.nodes.lock());
@@ -384,8 +384,8 @@ impl SnapshotDirs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::core::metadata_cache::tests::attr;
-    use crate::types::{OpSeq, VolumeId};
+    use crate::core::metadata_cache::tests::attr;
+    use okapifs_protocol::types::{OpSeq, VolumeId};
 
     fn snapshot(op: u64) -> SnapshotEntry {
         let id = SnapshotId { volume: VolumeId::ROOT, op: OpSeq(op) };

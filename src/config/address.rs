@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 use anyhow::{Context, bail};
 
 use super::find::{self, DEFAULT_PORT};
-use crate::wire::machines::host;
+use okapifs_protocol::wire::machines::host;
 
 /// Internet addresses that never reply (RFC 5737 and 3849), used to look up the default routes.
 const SOMEWHERE: [&str; 2] = ["192.0.2.1:9", "[2001:db8:ffff::1]:9"];
@@ -17,14 +17,14 @@ const PORT_MAX: u16 = 64_000;
 /// A node's `HOST[:PORT]`. The monitor listens on PORT, the first server on PORT + 1, the agent on
 /// PORT + 2, and further servers on the following ports. With port 0 the system chooses all ports.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct NodeAddress {
+pub struct NodeAddress {
     host: String,
     port: u16,
 }
 
 impl NodeAddress {
     /// Reads `HOST[:PORT]`.
-    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
+    pub fn parse(text: &str) -> anyhow::Result<Self> {
         let addresses = find::addresses(text).unwrap_or_default();
         let [address] = addresses.as_slice() else {
             bail!("--listen {text:?} is not a HOST[:PORT]");
@@ -40,13 +40,13 @@ impl NodeAddress {
     }
 
     /// Derives a node's address from its agent's listen address.
-    pub(crate) fn of_agent(listen: &str) -> anyhow::Result<Self> {
+    pub fn of_agent(listen: &str) -> anyhow::Result<Self> {
         let (host, port) = listen.rsplit_once(':').context("an address has a port")?;
         Ok(Self { host: host.to_owned(), port: port.parse::<u16>()?.saturating_sub(2) })
     }
 
     /// Returns this machine's source address on the route to `other` (`host:port`).
-    pub(crate) fn towards(other: &str) -> anyhow::Result<Self> {
+    pub fn towards(other: &str) -> anyhow::Result<Self> {
         let target = resolve(other)?;
         let any = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         // Connecting a UDP socket sends nothing; it only makes the kernel select a source address.
@@ -71,34 +71,34 @@ impl NodeAddress {
 
     /// Returns this machine's source address on the route to the internet, or the loopback address
     /// if there is no such route.
-    pub(crate) fn here() -> Self {
+    pub fn here() -> Self {
         let routed = SOMEWHERE.iter().find_map(|target| Self::towards(target).ok());
         routed.unwrap_or_else(|| Self { host: "127.0.0.1".to_owned(), port: DEFAULT_PORT })
     }
 
     /// Returns true if the host resolves to a loopback address, which other machines cannot reach.
     /// Debian maps a machine's own name to such an address.
-    pub(crate) fn is_loopback(&self) -> bool {
+    pub fn is_loopback(&self) -> bool {
         let addresses = (self.host.trim_matches(['[', ']']), 0).to_socket_addrs();
         addresses.is_ok_and(|mut found| found.next().is_some_and(|one| one.ip().is_loopback()))
     }
 
     /// Returns the host name or IP address.
-    pub(crate) fn host(&self) -> &str {
+    pub fn host(&self) -> &str {
         &self.host
     }
 
-    pub(crate) fn monitor(&self) -> String {
+    pub fn monitor(&self) -> String {
         self.at(0)
     }
 
     /// Returns the address of server `number`, counting from 1.
-    pub(crate) fn server(&self, number: u32) -> String {
+    pub fn server(&self, number: u32) -> String {
         let after = u16::try_from(number).unwrap_or(u16::MAX - PORT_MAX);
         self.at(if after <= 1 { 1 } else { after + 1 })
     }
 
-    pub(crate) fn agent(&self) -> String {
+    pub fn agent(&self) -> String {
         self.at(2)
     }
 
@@ -109,7 +109,7 @@ impl NodeAddress {
 }
 
 /// Returns the first address of `host:port`.
-pub(crate) fn resolve(address: &str) -> anyhow::Result<SocketAddr> {
+pub fn resolve(address: &str) -> anyhow::Result<SocketAddr> {
     let explain = || format!("{address} cannot be looked up: write HOST[:PORT]");
     address.to_socket_addrs().with_context(explain)?.next().with_context(explain)
 }
@@ -132,14 +132,14 @@ fn prefer_stable_source(socket: &UdpSocket) -> io::Result<()> {
 }
 
 /// Returns true if `listen`, which may contain a host name, equals or resolves to `address`.
-pub(crate) fn leads_to(listen: &str, address: &str) -> bool {
+pub fn leads_to(listen: &str, address: &str) -> bool {
     let mut found = listen.to_socket_addrs().into_iter().flatten();
     listen == address || found.any(|one| one.to_string() == address)
 }
 
 /// Rejects a wildcard address. The listen address is advertised to other machines, which could not
 /// connect to a wildcard.
-pub(crate) fn refuse_wildcard(listen: &str) -> anyhow::Result<()> {
+pub fn refuse_wildcard(listen: &str) -> anyhow::Result<()> {
     if matches!(host(listen), "" | "0.0.0.0" | "[::]" | "*") {
         bail!(
             "other machines cannot reach `listen = {listen:?}`; set it to this machine's own address"

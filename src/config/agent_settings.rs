@@ -12,7 +12,7 @@ const LAST_VALID: &str = "last-valid";
 
 impl AgentFile {
     /// Like [`ConfigFile::load`], but also fails if the notification program cannot be run.
-    pub(crate) fn load_valid(dir: &Path) -> anyhow::Result<Self> {
+    pub fn load_valid(dir: &Path) -> anyhow::Result<Self> {
         let file = Self::load(dir)?;
         match file.notify.as_deref().and_then(why_not_runnable) {
             Some(why) => bail!("`notify` in {} {why}", dir.join(Self::NAME).display()),
@@ -21,7 +21,7 @@ impl AgentFile {
     }
 
     /// Returns the settings, with the last valid values in place of invalid ones.
-    pub(crate) fn last_valid(dir: &Path) -> Option<Self> {
+    pub fn last_valid(dir: &Path) -> Option<Self> {
         Self::load_valid(dir).ok().or_else(|| {
             let kept = Self::load(&dir.join(LAST_VALID)).ok();
             match Self::load(dir) {
@@ -32,7 +32,7 @@ impl AgentFile {
     }
 
     /// Saves these settings for [`Self::last_valid`].
-    pub(crate) fn keep(&self, dir: &Path) -> anyhow::Result<()> {
+    pub fn keep(&self, dir: &Path) -> anyhow::Result<()> {
         let home = dir.join(LAST_VALID);
         if Self::load(&home).ok().as_ref() != Some(self) {
             std::fs::create_dir_all(&home)?;

@@ -6,13 +6,13 @@ use anyhow::{Context, anyhow};
 use toml::Value;
 use toml::de::DeTable;
 
-use crate::env::system::files::{PUBLIC, update_atomic};
-use crate::host::text::file;
+use okapifs_runtime::system::files::{PUBLIC, update_atomic};
+use okapifs_text::file;
 
 /// Updates the list of `host:port`s under `key`, and returns true if the file changed. Entries with
 /// host names are kept, because an administrator wrote them on purpose. A list that already
 /// contains all of `learnt` is left alone, because its other entries may be about to join.
-pub(crate) fn learn_addresses(path: &Path, key: &str, learnt: &[String]) -> anyhow::Result<bool> {
+pub fn learn_addresses(path: &Path, key: &str, learnt: &[String]) -> anyhow::Result<bool> {
     let changed = || {
         replaced(&file::read_toml(path)?, key, learnt)
             .with_context(|| format!("{} cannot be changed", path.display()))

@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::overrides::{self, Key, Kind, Setting};
 use super::values;
-use crate::env::system::files::{PUBLIC, update_atomic, write_atomic};
-use crate::host::text::file;
-use crate::types::{ClusterId, Width};
+use okapifs_protocol::types::{ClusterId, Width};
+use okapifs_runtime::system::files::{PUBLIC, update_atomic, write_atomic};
+use okapifs_text::file;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The default of `scrub_days`.
@@ -22,7 +22,7 @@ const SCRUB_DAYS: u32 = 30;
 /// The default of `away_days`.
 const AWAY_DAYS: u32 = 7;
 
-pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
+pub trait ConfigFile: Serialize + DeserializeOwned {
     /// The file's name.
     const NAME: &'static str;
     /// The comment at the top of the file.
@@ -88,16 +88,16 @@ pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
 /// `cluster.toml`: describes a cluster. It is stored next to the certificate authority.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct ClusterFile {
+pub struct ClusterFile {
     /// The cluster's id.
-    pub(crate) cluster: String,
-    pub(crate) incarnation: u32,
+    pub cluster: String,
+    pub incarnation: u32,
     /// Data shards of a stripe.
-    pub(crate) data: u8,
+    pub data: u8,
     /// Parity shards of a stripe.
-    pub(crate) parity: u8,
+    pub parity: u8,
     /// The minimum number of copies for which a write is still accepted.
-    pub(crate) min_copies: u8,
+    pub min_copies: u8,
 }
 
 impl ConfigFile for ClusterFile {
@@ -110,11 +110,11 @@ impl ConfigFile for ClusterFile {
 
 impl ClusterFile {
     /// Parses the cluster's id.
-    pub(crate) fn id(&self) -> anyhow::Result<ClusterId> {
+    pub fn id(&self) -> anyhow::Result<ClusterId> {
         parse_cluster(&self.cluster, Self::NAME)
     }
 
-    pub(crate) fn width(&self) -> Width {
+    pub fn width(&self) -> Width {
         Width { data: self.data, parity: self.parity }
     }
 }
@@ -122,34 +122,34 @@ impl ClusterFile {
 /// `monitor.toml`: how a monitor runs.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct MonitorFile {
+pub struct MonitorFile {
     /// The monitor's id; absent until it is a member.
-    pub(crate) id: Option<u64>,
+    pub id: Option<u64>,
     /// `host:port` where it listens and where others reach it; port 0 lets the system choose.
-    pub(crate) listen: String,
+    pub listen: String,
     /// `host:port` of other monitors.
     #[serde(default)]
-    pub(crate) monitors: Vec<String>,
+    pub monitors: Vec<String>,
     /// `host:port` of the agent that starts it.
-    pub(crate) agent: Option<String>,
+    pub agent: Option<String>,
     /// Seconds that a monitor may be down before another replaces it; 0 leaves that to the
     /// administrator.
     #[serde(deserialize_with = "values::seconds", default)]
-    pub(crate) replace_after_s: Option<u64>,
+    pub replace_after_s: Option<u64>,
     /// Seconds that a server may be down before all its shards are rebuilt on other servers; 0
     /// leaves that to the administrator.
     #[serde(deserialize_with = "values::seconds", default)]
-    pub(crate) rebuild_after_s: Option<u64>,
+    pub rebuild_after_s: Option<u64>,
     /// The same limit, in days, for a lent server that announced its shutdown.
     #[serde(deserialize_with = "values::days", default)]
-    pub(crate) away_days: Option<u32>,
+    pub away_days: Option<u32>,
     /// Whether it was removed from the cluster: it can never come back.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
-    pub(crate) removed: bool,
+    pub removed: bool,
     /// The highest compatibility level that the cluster may reach while this monitor is a member.
-    pub(crate) hold_level: Option<u32>,
+    pub hold_level: Option<u32>,
     /// The settings of the cluster that this monitor will found; absent once the cluster exists.
-    pub(crate) new_cluster: Option<ClusterFile>,
+    pub new_cluster: Option<ClusterFile>,
 }
 
 impl ConfigFile for MonitorFile {
@@ -175,12 +175,12 @@ impl ConfigFile for MonitorFile {
 
 impl MonitorFile {
     /// Returns the initial configuration of a new monitor, which joins `monitors`.
-    pub(crate) fn new(listen: String, monitors: Vec<String>) -> Self {
+    pub fn new(listen: String, monitors: Vec<String>) -> Self {
         Self { listen, monitors, ..Self::default() }
     }
 
     /// Returns how long to wait for a server that announced its shutdown; `None` means forever.
-    pub(crate) fn away_max(&self) -> Option<Duration> {
+    pub fn away_max(&self) -> Option<Duration> {
         Some(DAY * self.away_days.unwrap_or(AWAY_DAYS)).filter(|time| !time.is_zero())
     }
 }
@@ -188,35 +188,35 @@ impl MonitorFile {
 /// `server.toml`: how a storage server runs.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct ServerFile {
+pub struct ServerFile {
     /// The cluster's id.
-    pub(crate) cluster: String,
+    pub cluster: String,
     /// `host:port` where it listens; port 0 lets the system choose.
-    pub(crate) listen: String,
+    pub listen: String,
     /// `host:port` where others reach it, when that is not `listen`.
-    pub(crate) advertise: Option<String>,
+    pub advertise: Option<String>,
     /// Its failure domain: no two shards of a stripe share one.
-    pub(crate) domain: String,
+    pub domain: String,
     /// `host:port` of the monitors.
-    pub(crate) monitors: Vec<String>,
+    pub monitors: Vec<String>,
     /// The maximum size of its shards in bytes; the whole disk if absent.
     #[serde(deserialize_with = "values::size", default)]
-    pub(crate) capacity_bytes: Option<u64>,
+    pub capacity_bytes: Option<u64>,
     /// The percentage of its time that it spends rebuilding lost shards while it serves clients.
     #[serde(deserialize_with = "values::per_cent", default)]
-    pub(crate) rebuild_share: Option<u64>,
+    pub rebuild_share: Option<u64>,
     /// Whether it was removed from the cluster: it can never come back.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
-    pub(crate) removed: bool,
+    pub removed: bool,
     /// The number of days in which scrubbing reads every block once; 0 disables scrubbing.
     #[serde(deserialize_with = "values::days", default)]
-    pub(crate) scrub_days: Option<u32>,
+    pub scrub_days: Option<u32>,
     /// Whether it is a fast server. This cannot change after its first start.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
-    pub(crate) fast: bool,
+    pub fast: bool,
     /// The maximum size of a fast server's packed shards in bytes.
     #[serde(deserialize_with = "values::size", default)]
-    pub(crate) packs_bytes: Option<u64>,
+    pub packs_bytes: Option<u64>,
 }
 
 impl ConfigFile for ServerFile {
@@ -243,23 +243,18 @@ impl ConfigFile for ServerFile {
 
 impl ServerFile {
     /// Returns the initial configuration of a new server.
-    pub(crate) fn new(
-        cluster: ClusterId,
-        listen: String,
-        domain: String,
-        monitors: Vec<String>,
-    ) -> Self {
+    pub fn new(cluster: ClusterId, listen: String, domain: String, monitors: Vec<String>) -> Self {
         Self { cluster: cluster.to_string(), listen, domain, monitors, ..Self::default() }
     }
 
     /// Returns the duration of a full scrub, or `None` if scrubbing is disabled.
-    pub(crate) fn scrub(&self) -> Option<Duration> {
+    pub fn scrub(&self) -> Option<Duration> {
         let days = self.scrub_days.unwrap_or(SCRUB_DAYS);
         (days > 0).then(|| DAY * days)
     }
 
     /// Parses the cluster's id.
-    pub(crate) fn id(&self) -> anyhow::Result<ClusterId> {
+    pub fn id(&self) -> anyhow::Result<ClusterId> {
         parse_cluster(&self.cluster, Self::NAME)
     }
 }
@@ -267,9 +262,9 @@ impl ServerFile {
 /// `okapifs.toml`: how a client finds the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct ClientFile {
+pub struct ClientFile {
     /// `host:port` of the monitors.
-    pub(crate) monitors: Vec<String>,
+    pub monitors: Vec<String>,
 }
 
 impl ConfigFile for ClientFile {
@@ -284,19 +279,19 @@ impl ConfigFile for ClientFile {
 /// `agent.toml`: how the agent of a node runs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct AgentFile {
+pub struct AgentFile {
     /// `host:port` where it listens and where others reach it; port 0 lets the system choose.
-    pub(crate) listen: String,
+    pub listen: String,
     /// Whether this node, while it has no monitor, may run one to replace a lost monitor.
     #[serde(default = "yes")]
-    pub(crate) spare: bool,
+    pub spare: bool,
     /// The metrics file to write for node_exporter, if any.
-    pub(crate) metrics: Option<PathBuf>,
+    pub metrics: Option<PathBuf>,
     /// The program to run when a problem appears or ends, if any.
-    pub(crate) notify: Option<PathBuf>,
+    pub notify: Option<PathBuf>,
     /// Whether the agent runs the web UI. Written only if false.
     #[serde(skip_serializing_if = "Clone::clone", default = "yes")]
-    pub(crate) gui: bool,
+    pub gui: bool,
 }
 
 fn yes() -> bool {
@@ -305,7 +300,7 @@ fn yes() -> bool {
 
 impl AgentFile {
     /// Returns the initial configuration of a new agent.
-    pub(crate) fn new(listen: String) -> Self {
+    pub fn new(listen: String) -> Self {
         Self { listen, spare: true, metrics: None, notify: None, gui: true }
     }
 }
@@ -326,22 +321,22 @@ impl ConfigFile for AgentFile {
 /// `mounts.toml`: what a node mounts.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct MountsFile {
+pub struct MountsFile {
     #[serde(default)]
-    pub(crate) mount: Vec<MountEntry>,
+    pub mount: Vec<MountEntry>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct MountEntry {
+pub struct MountEntry {
     /// The mountpoint, as an absolute path.
-    pub(crate) at: PathBuf,
+    pub at: PathBuf,
     /// The directory of the filesystem to mount; the root if empty.
     #[serde(skip_serializing_if = "String::is_empty", default)]
-    pub(crate) subdir: String,
+    pub subdir: String,
     /// Mount options, as after `-o`.
     #[serde(skip_serializing_if = "String::is_empty", default)]
-    pub(crate) options: String,
+    pub options: String,
 }
 
 impl ConfigFile for MountsFile {

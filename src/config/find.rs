@@ -14,15 +14,15 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 
 use super::{ClientFile, ConfigFile, running, xattr};
-use crate::crypto::Credentials;
-use crate::env;
-use crate::env::system::LoadError;
-use crate::types::{ClusterId, Ino};
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::{ClusterId, Ino};
+use okapifs_runtime as env;
+use okapifs_runtime::net::LoadError;
 
 /// Where a machine's own cluster is configured.
-pub(crate) const SYSTEM_CONFIG: &str = "/etc/okapifs";
+pub const SYSTEM_CONFIG: &str = "/etc/okapifs";
 /// The default node directory.
-pub(crate) const NODE_DIR: &str = "/var/lib/okapifs";
+pub const NODE_DIR: &str = "/var/lib/okapifs";
 /// The default port of a monitor.
 pub(crate) const DEFAULT_PORT: u16 = 7001;
 
@@ -31,17 +31,17 @@ const NOT_ROOT: &str = "run this command as root (sudo okapifs …), or ask root
 
 /// How to reach a cluster.
 #[derive(Clone)]
-pub(crate) struct Cluster {
+pub struct Cluster {
     /// `host:port` of monitors.
-    pub(crate) monitors: Vec<String>,
+    pub monitors: Vec<String>,
     /// The credentials that authenticate this client.
-    pub(crate) credentials: Credentials,
+    pub credentials: Credentials,
     /// The client configuration directory that the credentials are from.
-    pub(crate) config_dir: PathBuf,
+    pub config_dir: PathBuf,
 }
 
 /// Returns the cluster that `chosen` names, or else the machine's own.
-pub(crate) fn cluster(chosen: Option<&str>) -> anyhow::Result<Cluster> {
+pub fn cluster(chosen: Option<&str>) -> anyhow::Result<Cluster> {
     let Some(chosen) = chosen else { return configured(&default_config()?) };
     let dir = Path::new(chosen);
     if dir.is_dir() {
@@ -61,7 +61,7 @@ pub(crate) fn cluster(chosen: Option<&str>) -> anyhow::Result<Cluster> {
 
 /// Returns the client configuration directory of the machine's own cluster, or else of the only
 /// cluster that runs here.
-pub(crate) fn default_config() -> anyhow::Result<PathBuf> {
+pub fn default_config() -> anyhow::Result<PathBuf> {
     let own = own_config();
     refuse_if_hidden(&own.join(ClientFile::NAME))?;
     if own.join(ClientFile::NAME).exists() {
@@ -99,7 +99,7 @@ pub(crate) fn own_config() -> PathBuf {
 
 /// Returns the default directory for run files and run locks. Like the processes that these files
 /// describe, it does not survive a reboot.
-pub(crate) fn default_run_dir() -> PathBuf {
+pub fn default_run_dir() -> PathBuf {
     let root = rustix::process::geteuid().is_root();
     match std::env::var_os("XDG_RUNTIME_DIR") {
         Some(dir) if !root && !dir.as_bytes().is_empty() => Path::new(&dir).join("okapifs"),
@@ -110,7 +110,7 @@ pub(crate) fn default_run_dir() -> PathBuf {
 
 /// Returns the directory of the node that gets a new member: the given one, else the one that
 /// `--cluster` names, else this machine's own.
-pub(crate) fn node_dir(given: Option<&Path>, chosen: Option<&str>) -> anyhow::Result<PathBuf> {
+pub fn node_dir(given: Option<&Path>, chosen: Option<&str>) -> anyhow::Result<PathBuf> {
     let config = match (given, chosen.map(Path::new).filter(|dir| dir.is_dir())) {
         (Some(dir), _) => return Ok(dir.to_owned()),
         (None, Some(chosen)) => config_dir(chosen)?,
@@ -123,7 +123,7 @@ pub(crate) fn node_dir(given: Option<&Path>, chosen: Option<&str>) -> anyhow::Re
 
 /// Returns the cluster that `path` is mounted from, or else [`cluster`]. For a mounted path,
 /// `chosen` can select other credentials, but it must name the same cluster.
-pub(crate) fn cluster_of(path: &Path, chosen: Option<&str>) -> anyhow::Result<Cluster> {
+pub fn cluster_of(path: &Path, chosen: Option<&str>) -> anyhow::Result<Cluster> {
     let Some(config) = xattr::get(path, "user.okapifs.config")? else {
         return cluster(chosen);
     };
@@ -143,13 +143,13 @@ pub(crate) fn cluster_of(path: &Path, chosen: Option<&str>) -> anyhow::Result<Cl
 }
 
 /// The cluster of a path inside a mount, if one is given.
-pub(crate) fn cluster_at(path: Option<&Path>, chosen: Option<&str>) -> anyhow::Result<Cluster> {
+pub fn cluster_at(path: Option<&Path>, chosen: Option<&str>) -> anyhow::Result<Cluster> {
     path.map_or_else(|| cluster(chosen), |path| cluster_of(path, chosen))
 }
 
 /// Returns the cluster's inode number for `path`, which may differ from the number that programs
 /// see.
-pub(crate) fn inode_of(path: &Path) -> anyhow::Result<Ino> {
+pub fn inode_of(path: &Path) -> anyhow::Result<Ino> {
     let number = xattr::get(path, "user.okapifs.ino")?;
     let number = number.and_then(|number| String::from_utf8(number).ok()?.parse().ok());
     let number =
@@ -158,7 +158,7 @@ pub(crate) fn inode_of(path: &Path) -> anyhow::Result<Ino> {
 }
 
 /// The inode of a directory on a mount.
-pub(crate) fn directory_of(path: &Path) -> anyhow::Result<Ino> {
+pub fn directory_of(path: &Path) -> anyhow::Result<Ino> {
     let metadata =
         fs::metadata(path).with_context(|| format!("{} cannot be read", path.display()))?;
     if !metadata.is_dir() {
@@ -171,7 +171,7 @@ pub(crate) fn directory_of(path: &Path) -> anyhow::Result<Ino> {
 }
 
 /// The client configuration directory in (or equal to) `dir`, which exists.
-pub(crate) fn config_dir(dir: &Path) -> anyhow::Result<PathBuf> {
+pub fn config_dir(dir: &Path) -> anyhow::Result<PathBuf> {
     let candidates = [dir.to_owned(), dir.join("client")];
     // Only root can read a node's client directory.
     candidates
@@ -189,7 +189,7 @@ pub(crate) fn config_dir(dir: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Loads a client configuration directory.
-pub(crate) fn configured(dir: &Path) -> anyhow::Result<Cluster> {
+pub fn configured(dir: &Path) -> anyhow::Result<Cluster> {
     refuse_if_hidden(&dir.join(ClientFile::NAME))?;
     Ok(Cluster {
         monitors: ClientFile::in_force(dir, &[])?.0.monitors,
@@ -199,9 +199,9 @@ pub(crate) fn configured(dir: &Path) -> anyhow::Result<Cluster> {
 }
 
 /// The credentials in `dir/tls`.
-pub(crate) fn credentials(dir: &Path) -> anyhow::Result<Credentials> {
+pub fn credentials(dir: &Path) -> anyhow::Result<Credentials> {
     let tls = dir.join("tls");
-    match env::system::load_credentials(dir) {
+    match env::net::load_credentials(dir) {
         Err(LoadError::Unreadable { error, .. }) if error.kind() == ErrorKind::PermissionDenied => {
             bail!("the keys in {} belong to another user: {NOT_ROOT}", tls.display())
         }
@@ -212,7 +212,7 @@ pub(crate) fn credentials(dir: &Path) -> anyhow::Result<Credentials> {
 }
 
 /// The credentials of the member in `dir`, whose configuration file names `cluster`.
-pub(crate) fn credentials_for(dir: &Path, cluster: ClusterId) -> anyhow::Result<Credentials> {
+pub fn credentials_for(dir: &Path, cluster: ClusterId) -> anyhow::Result<Credentials> {
     let credentials = credentials(dir)?;
     let certified = credentials.identity().cluster;
     ensure!(
@@ -225,7 +225,7 @@ pub(crate) fn credentials_for(dir: &Path, cluster: ClusterId) -> anyhow::Result<
 
 /// Parses `HOST[:PORT][,HOST[:PORT]]…` into a list of `host:port`. IPv6 addresses are in brackets.
 /// Returns `None` if the text is malformed.
-pub(crate) fn addresses(list: &str) -> Option<Vec<String>> {
+pub fn addresses(list: &str) -> Option<Vec<String>> {
     list.split(',').map(str::trim).map(address).collect()
 }
 

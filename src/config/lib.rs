@@ -1,5 +1,5 @@
 //! A machine's configuration: the files, the layout of a node's directory, and which cluster a
-//! command applies to.
+//! command applies to. Start reading at [`node_dir`].
 //!
 //! | module | job |
 //! |---|---|
@@ -13,24 +13,24 @@
 //! | [`turn`] | makes commands that change the configuration wait for each other |
 //! | [`find`] | finds the cluster by a flag, a mounted path (`xattr`) or a process (`running`) |
 
-pub(crate) mod address;
+pub mod address;
 mod agent_settings;
-pub(crate) mod edit;
+pub mod edit;
 mod files;
-pub(crate) mod find;
-pub(crate) mod member_disk;
+pub mod find;
+pub mod member_disk;
 mod mirrors;
-pub(crate) mod node_dir;
-pub(crate) mod overrides;
-pub(crate) mod reachability;
-pub(crate) mod running;
-pub(crate) mod turn;
+pub mod node_dir;
+pub mod overrides;
+pub mod reachability;
+pub mod running;
+pub mod turn;
 mod values;
 mod warnings;
-pub(crate) mod xattr;
+pub mod xattr;
 
-pub(crate) use files::{
+pub use files::{
     AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountEntry, MountsFile, ServerFile,
 };
-pub(crate) use mirrors::{MirrorEntry, MirrorsFile};
-pub(crate) use warnings::Warnings;
+pub use mirrors::{MirrorEntry, MirrorsFile};
+pub use warnings::Warnings;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use parking_lot::Mutex;
 
-use crate::env::disk::is_damage;
+use okapifs_runtime::disk::is_damage;
 
 /// How long a caller waits. It reads small files that are normally cached.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,14 +26,14 @@ static ABANDONED: Mutex<BTreeMap<PathBuf, (JoinHandle<()>, Instant)>> = Mutex::n
 
 #[derive(Debug, thiserror::Error)]
 #[error("{} does not answer", .home.display())]
-pub(crate) struct NoAnswer {
+pub struct NoAnswer {
     home: PathBuf,
     waited: Duration,
 }
 
 /// Runs `work` on the member's directory `home`. If that is a link to another disk, this fails with
 /// [`NoAnswer`] after a short time, and then at once until `work` has ended.
-pub(crate) fn visit<T: Send + 'static>(
+pub fn visit<T: Send + 'static>(
     home: &Path,
     work: impl FnOnce(&Path) -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
@@ -57,7 +57,7 @@ pub(crate) fn visit<T: Send + 'static>(
 }
 
 /// Returns true if the error shows that a disk or its filesystem has failed.
-pub(crate) fn has_failed(error: &anyhow::Error) -> bool {
+pub fn has_failed(error: &anyhow::Error) -> bool {
     let has_vanished =
         |it: &io::Error| matches!(it.raw_os_error(), Some(libc::ENXIO | libc::ENODEV));
     error.downcast_ref::<io::Error>().is_some_and(|error| is_damage(error) || has_vanished(error))
@@ -65,7 +65,7 @@ pub(crate) fn has_failed(error: &anyhow::Error) -> bool {
 }
 
 /// Returns true if the error comes from the disk, and so says nothing about the files on it.
-pub(crate) fn is_to_blame(error: &anyhow::Error) -> bool {
+pub fn is_to_blame(error: &anyhow::Error) -> bool {
     has_failed(error) || error.is::<NoAnswer>()
 }
 

@@ -13,27 +13,27 @@ use toml::{Table, Value};
 use super::files::ConfigFile;
 use super::overrides::Key;
 use super::values;
-use crate::env::system::files::SECRET;
-use crate::host::text::file;
+use okapifs_runtime::system::files::SECRET;
+use okapifs_text::file;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct MirrorsFile {
+pub struct MirrorsFile {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     mirror: Vec<Table>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct MirrorEntry {
+pub struct MirrorEntry {
     /// Both paths are absolute.
-    pub(crate) source: PathBuf,
-    pub(crate) destination: PathBuf,
+    pub source: PathBuf,
+    pub destination: PathBuf,
     /// The time between two runs.
     #[serde(deserialize_with = "period")]
-    pub(crate) every_s: u64,
+    pub every_s: u64,
     #[serde(default)]
-    pub(crate) in_place: bool,
+    pub in_place: bool,
 }
 
 impl ConfigFile for MirrorsFile {
@@ -46,12 +46,12 @@ impl ConfigFile for MirrorsFile {
 }
 
 impl MirrorsFile {
-    pub(crate) fn load_or_empty(node: &Path) -> anyhow::Result<Self> {
+    pub fn load_or_empty(node: &Path) -> anyhow::Result<Self> {
         if node.join(Self::NAME).exists() { Self::load(node) } else { Ok(Self::default()) }
     }
 
     /// Returns the entries that can still be read in a file with a syntax error.
-    pub(crate) fn salvage(node: &Path) -> Self {
+    pub fn salvage(node: &Path) -> Self {
         let text = file::read_toml(&node.join(Self::NAME)).unwrap_or_default();
         let lines = Vec::from_iter(text.lines());
         let parts = lines.split(|line| line.trim_start().starts_with("[[mirror]]"));
@@ -60,7 +60,7 @@ impl MirrorsFile {
 
     /// Returns the entries that can run, and a sentence for each mistake. The sentences name no
     /// source, because `status` shows them to all users.
-    pub(crate) fn validate(&self) -> (Vec<MirrorEntry>, Vec<String>) {
+    pub fn validate(&self) -> (Vec<MirrorEntry>, Vec<String>) {
         let (mut entries, mut mistakes) = (Vec::<MirrorEntry>::new(), Vec::new());
         for (table, number) in self.mirror.iter().zip(1..) {
             let mistake = match table.clone().try_into::<MirrorEntry>() {
@@ -76,7 +76,7 @@ impl MirrorsFile {
     }
 
     /// Removes the entries with these destinations. Returns true if there were any.
-    pub(crate) fn remove(&mut self, is_removed: impl Fn(&Path) -> bool) -> bool {
+    pub fn remove(&mut self, is_removed: impl Fn(&Path) -> bool) -> bool {
         let is_meant = |table: &mut Table| {
             table
                 .get("destination")
@@ -86,7 +86,7 @@ impl MirrorsFile {
         self.mirror.extract_if(.., is_meant).count() > 0
     }
 
-    pub(crate) fn add(&mut self, entry: &MirrorEntry) -> anyhow::Result<()> {
+    pub fn add(&mut self, entry: &MirrorEntry) -> anyhow::Result<()> {
         self.mirror.push(entry.check()?);
         Ok(())
     }
@@ -94,7 +94,7 @@ impl MirrorsFile {
 
 impl MirrorEntry {
     /// Fails if the entry cannot work as intended. Returns its form in the file.
-    pub(crate) fn check(&self) -> anyhow::Result<Table> {
+    pub fn check(&self) -> anyhow::Result<Table> {
         ensure!(
             self.every_s > 0,
             "`every_s = 0` starts a run every second: set a period such as \"1h\", or remove the entry"

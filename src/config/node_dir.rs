@@ -28,33 +28,33 @@ use super::{
     AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountEntry, MountsFile,
     ServerFile, member_disk,
 };
-use crate::host::agent::processes::{self, Running};
-use crate::host::agent::stages::{Role, Unit};
-use crate::host::agent::starts::Starts;
+use okapifs_agent::processes::{self, Running};
+use okapifs_agent::stages::{Role, Unit};
+use okapifs_agent::starts::Starts;
 
 /// The name of the agent's process and of its directory.
-pub(crate) const AGENT: &str = "agent";
+pub const AGENT: &str = "agent";
 /// The name of the janitor's process.
 const JANITOR: &str = "janitor";
 /// The name of the process that serves the web UI.
-pub(crate) const GUI: &str = "gui";
+pub const GUI: &str = "gui";
 
 /// A node's directory. The module's documentation shows the layout.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeDir {
+pub struct NodeDir {
     root: PathBuf,
 }
 
 impl NodeDir {
     /// Makes the path absolute. The directory need not exist.
-    pub(crate) fn new(dir: &Path) -> anyhow::Result<Self> {
+    pub fn new(dir: &Path) -> anyhow::Result<Self> {
         let root = std::path::absolute(dir)
             .with_context(|| format!("{} is not a usable path", dir.display()))?;
         Ok(Self { root })
     }
 
     /// The directory of an existing cluster or node.
-    pub(crate) fn existing(dir: &Path) -> anyhow::Result<Self> {
+    pub fn existing(dir: &Path) -> anyhow::Result<Self> {
         let found = Self::new(dir)?;
         if !found.exists() && !found.has_agent() {
             let dir = dir.display();
@@ -66,72 +66,72 @@ impl NodeDir {
     }
 
     /// Returns true if a cluster was created in this directory.
-    pub(crate) fn exists(&self) -> bool {
+    pub fn exists(&self) -> bool {
         self.root.join(ClusterFile::NAME).exists()
     }
 
     /// Returns true if the directory has an agent, which means that it belongs to a node or to
     /// `okapifs up`.
-    pub(crate) fn has_agent(&self) -> bool {
+    pub fn has_agent(&self) -> bool {
         self.agent().join(AgentFile::NAME).exists()
     }
 
-    pub(crate) fn root(&self) -> &Path {
+    pub fn root(&self) -> &Path {
         &self.root
     }
 
-    pub(crate) fn ca(&self) -> PathBuf {
+    pub fn ca(&self) -> PathBuf {
         self.root.join("ca")
     }
 
-    pub(crate) fn client(&self) -> PathBuf {
+    pub fn client(&self) -> PathBuf {
         self.root.join("client")
     }
 
-    pub(crate) fn agent(&self) -> PathBuf {
+    pub fn agent(&self) -> PathBuf {
         self.root.join(AGENT)
     }
 
-    pub(crate) fn logs(&self) -> PathBuf {
+    pub fn logs(&self) -> PathBuf {
         self.root.join("logs")
     }
 
-    pub(crate) fn run(&self) -> PathBuf {
+    pub fn run(&self) -> PathBuf {
         self.root.join("run")
     }
 
     /// The directory of a monitor or server.
-    pub(crate) fn of(&self, name: &str) -> PathBuf {
+    pub fn of(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
     /// Loads the configuration of a monitor or server, unless its disk hangs.
-    pub(crate) fn load<F: ConfigFile + Send + 'static>(&self, name: &str) -> anyhow::Result<F> {
+    pub fn load<F: ConfigFile + Send + 'static>(&self, name: &str) -> anyhow::Result<F> {
         member_disk::visit(&self.of(name), F::load)
     }
 
-    pub(crate) fn run_file(&self, name: &str) -> PathBuf {
+    pub fn run_file(&self, name: &str) -> PathBuf {
         processes::run_file(&self.run(), name)
     }
 
-    pub(crate) fn log_file(&self, name: &str) -> PathBuf {
+    pub fn log_file(&self, name: &str) -> PathBuf {
         self.logs().join(format!("{name}.log"))
     }
 
     /// Names of the monitors' directories, by number.
-    pub(crate) fn monitors(&self) -> anyhow::Result<Vec<String>> {
+    pub fn monitors(&self) -> anyhow::Result<Vec<String>> {
         self.members(Role::Monitor, MonitorFile::NAME)
     }
 
     /// Names of the monitors that were not removed from the cluster.
-    pub(crate) fn live_monitors(&self) -> anyhow::Result<Vec<String>> {
+    pub fn live_monitors(&self) -> anyhow::Result<Vec<String>> {
         let mut names = self.monitors()?;
         names.retain(|name| !self.load::<MonitorFile>(name).is_ok_and(|file| file.removed));
         Ok(names)
     }
 
     /// Returns the number after the highest that a unit of this role has ever had here.
-    pub(crate) fn next_number(&self, role: Role) -> anyhow::Result<u32> {
+    pub fn next_number(&self, role: Role) -> anyhow::Result<u32> {
         let starts = Starts::open(self.agent().join("starts.json"))?;
         let mut names = match role {
             Role::Monitor => self.monitors()?,
@@ -145,19 +145,19 @@ impl NodeDir {
     }
 
     /// Names of the servers' directories, by number.
-    pub(crate) fn servers(&self) -> anyhow::Result<Vec<String>> {
+    pub fn servers(&self) -> anyhow::Result<Vec<String>> {
         self.members(Role::Server, ServerFile::NAME)
     }
 
     /// Names of the servers that were not removed from the cluster.
-    pub(crate) fn live_servers(&self) -> anyhow::Result<Vec<String>> {
+    pub fn live_servers(&self) -> anyhow::Result<Vec<String>> {
         let mut names = self.servers()?;
         names.retain(|name| !self.load::<ServerFile>(name).is_ok_and(|file| file.removed));
         Ok(names)
     }
 
     /// Returns the entries of `mounts.toml`.
-    pub(crate) fn mounts(&self) -> anyhow::Result<Vec<MountEntry>> {
+    pub fn mounts(&self) -> anyhow::Result<Vec<MountEntry>> {
         match self.root.join(MountsFile::NAME).exists() {
             true => Ok(MountsFile::load(&self.root)?.mount),
             false => Ok(Vec::new()),
@@ -165,7 +165,7 @@ impl NodeDir {
     }
 
     /// Returns all units that should run here, except the agent.
-    pub(crate) fn all_units(&self) -> anyhow::Result<Vec<Unit>> {
+    pub fn all_units(&self) -> anyhow::Result<Vec<Unit>> {
         let mut units: Vec<Unit> = match self.mounts() {
             Ok(mounts) => mounts.iter().map(|mount| mount_unit(&mount.at)).collect(),
             Err(error) => {
@@ -189,7 +189,7 @@ impl NodeDir {
     }
 
     /// Returns the running process of a unit or of the agent, if there is one.
-    pub(crate) fn process(&self, name: &str) -> Option<Running> {
+    pub fn process(&self, name: &str) -> Option<Running> {
         let found = match name {
             // An agent can be started in several ways, but it always locks its directory.
             AGENT => processes::holder(&self.agent().join("lock"), &self.run_file(AGENT)),
@@ -200,7 +200,7 @@ impl NodeDir {
 
     /// Returns the processes that were started here and not stopped since, alive or not, except the
     /// agent. A process that is not ready has no address.
-    pub(crate) fn started(&self) -> Vec<(Unit, Running)> {
+    pub fn started(&self) -> Vec<(Unit, Running)> {
         let names = processes::names(&self.run());
         let known = |name: &String| {
             let left = || Running::read(&self.run_file(name));
@@ -209,7 +209,7 @@ impl NodeDir {
         names.iter().filter_map(known).collect()
     }
 
-    pub(crate) fn running(&self) -> Vec<(Unit, Running)> {
+    pub fn running(&self) -> Vec<(Unit, Running)> {
         let mut started = self.started();
         started.retain(|(_, running)| running.goes_on());
         started
@@ -239,7 +239,7 @@ impl NodeDir {
     }
 
     /// Locks out a second `up` or `down` for as long as the returned file is open.
-    pub(crate) fn lock(&self) -> anyhow::Result<File> {
+    pub fn lock(&self) -> anyhow::Result<File> {
         let path = self.root.join("up.lock");
         let file =
             File::create(&path).with_context(|| format!("{} cannot be written", path.display()))?;
@@ -257,12 +257,12 @@ impl NodeDir {
 }
 
 /// The name of the `number`th server.
-pub(crate) fn server_name(number: u32) -> String {
+pub fn server_name(number: u32) -> String {
     format!("server-{number}")
 }
 
 /// The unit of a mount, named after its mountpoint so that two paths never share a name.
-pub(crate) fn mount_unit(mountpoint: &Path) -> Unit {
+pub fn mount_unit(mountpoint: &Path) -> Unit {
     let path = mountpoint.to_string_lossy();
     let escaped: String = path
         .trim_matches('/')
@@ -277,7 +277,7 @@ pub(crate) fn mount_unit(mountpoint: &Path) -> Unit {
 }
 
 /// Returns the unit with this name, or `None` if it is not a unit name.
-pub(crate) fn unit(name: &str) -> Option<Unit> {
+pub fn unit(name: &str) -> Option<Unit> {
     let role = match name.split_once('-') {
         Some(("monitor", _)) => Role::Monitor,
         Some(("server", _)) => Role::Server,
@@ -290,7 +290,7 @@ pub(crate) fn unit(name: &str) -> Option<Unit> {
 }
 
 /// Creates a directory and its parents, unless they exist.
-pub(crate) fn make_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
+pub fn make_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
     fs::DirBuilder::new()
         .recursive(true)
         .mode(mode)

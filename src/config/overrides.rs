@@ -12,15 +12,15 @@ use anyhow::{Context, Error, bail};
 use toml::de::DeTable;
 use toml::{Table, Value};
 
-use crate::host::text::{duration, size, words};
+use okapifs_text::{duration, size, words};
 
 /// A key that a file may have.
-pub(crate) struct Key {
-    pub(crate) name: &'static str,
+pub struct Key {
+    pub name: &'static str,
     /// The type of its value.
     pub(crate) kind: Kind,
     /// A description of the default; `None` if the key is required.
-    pub(crate) default: Option<&'static str>,
+    pub default: Option<&'static str>,
 }
 
 /// How a value is written in the environment or a flag.
@@ -40,15 +40,15 @@ pub(crate) enum Kind {
 
 /// An effective setting.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Setting {
-    pub(crate) key: String,
-    pub(crate) value: String,
-    pub(crate) origin: Origin,
+pub struct Setting {
+    pub key: String,
+    pub value: String,
+    pub origin: Origin,
 }
 
 /// The source of a value, in order of increasing precedence.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Origin {
+pub enum Origin {
     /// The value is not set anywhere.
     Default,
     /// The line of the file.

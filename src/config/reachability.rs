@@ -8,10 +8,10 @@ use anyhow::{Context, bail, ensure};
 
 use super::address::{NodeAddress, resolve};
 use super::find;
-use crate::env::system::ReservedPort;
-use crate::wire::machines::host;
+use okapifs_protocol::wire::machines::host;
+use okapifs_runtime::system::ReservedPort;
 
-pub(crate) fn require_host_and_port(address: &str) -> anyhow::Result<()> {
+pub fn require_host_and_port(address: &str) -> anyhow::Result<()> {
     ensure!(
         find::addresses(address).is_some_and(|all| all == [address]),
         "{address:?} is not a complete address: write HOST:PORT, with an IPv6 address in brackets"
@@ -20,7 +20,7 @@ pub(crate) fn require_host_and_port(address: &str) -> anyhow::Result<()> {
 }
 
 /// Rejects multicast and broadcast addresses, and the wildcard in any spelling.
-pub(crate) fn require_one_host(address: &str) -> anyhow::Result<()> {
+pub fn require_one_host(address: &str) -> anyhow::Result<()> {
     let is_many = |it: SocketAddr| {
         let ip = it.ip().to_canonical();
         ip.is_unspecified() || ip.is_multicast() || is_broadcast(it)
@@ -31,7 +31,7 @@ pub(crate) fn require_one_host(address: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(crate) fn require_own_host(address: &str) -> anyhow::Result<()> {
+pub fn require_own_host(address: &str) -> anyhow::Result<()> {
     let host = host(address);
     match bind_host(address) {
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
@@ -41,7 +41,7 @@ pub(crate) fn require_own_host(address: &str) -> anyhow::Result<()> {
     }
 }
 
-pub(crate) fn require_free_port(address: &str) -> anyhow::Result<()> {
+pub fn require_free_port(address: &str) -> anyhow::Result<()> {
     ensure!(
         !ReservedPort::again(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse),
         "cannot listen at {address}, which is taken by another program: choose other ports with --listen {}:PORT",
@@ -51,7 +51,7 @@ pub(crate) fn require_free_port(address: &str) -> anyhow::Result<()> {
 }
 
 /// Rejects a loopback address. Debian maps a machine's own name to one.
-pub(crate) fn refuse_loopback(address: &str) -> anyhow::Result<()> {
+pub fn refuse_loopback(address: &str) -> anyhow::Result<()> {
     if resolve(address).is_ok_and(|it| it.ip().is_loopback()) {
         bail!("no other machine can reach {}, a loopback address: {}", host(address), advice());
     }
@@ -59,7 +59,7 @@ pub(crate) fn refuse_loopback(address: &str) -> anyhow::Result<()> {
 }
 
 /// Rejects a loopback address if one of the monitors is on another machine.
-pub(crate) fn require_reachable_by(address: &str, monitors: &[String]) -> anyhow::Result<()> {
+pub fn require_reachable_by(address: &str, monitors: &[String]) -> anyhow::Result<()> {
     match refuse_loopback(address) {
         Err(error) if monitors.iter().any(|it| is_elsewhere(it)) => Err(error),
         _ => Ok(()),

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// Returns the directories of the nodes that have a running monitor or server on this machine.
-pub(crate) fn nodes() -> BTreeSet<PathBuf> {
+pub fn nodes() -> BTreeSet<PathBuf> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let started = processes.filter(|entry| entry.file_name().as_bytes()[0].is_ascii_digit());
     // A process that has exited in the meantime has no command line.

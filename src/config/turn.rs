@@ -6,15 +6,15 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::env::system::lock::{LockError, RunLock};
-use crate::host::text::print;
+use okapifs_runtime::system::lock::{LockError, RunLock};
+use okapifs_text::print;
 
 /// The file that exists during a turn.
-pub(crate) const LOCK_FILE: &str = "change.lock";
+pub const LOCK_FILE: &str = "change.lock";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits until no other command is changing `dir`. The turn lasts until the result is dropped.
-pub(crate) fn take(dir: &Path) -> anyhow::Result<RunLock> {
+pub fn take(dir: &Path) -> anyhow::Result<RunLock> {
     let mut is_announced = false;
     loop {
         let pid = match RunLock::create(&dir.join(LOCK_FILE)) {

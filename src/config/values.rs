@@ -4,7 +4,7 @@
 use serde::de::{Deserialize, Deserializer, Error};
 use toml::Value;
 
-use crate::host::text::{duration, size, words};
+use okapifs_text::{duration, size, words};
 
 pub(super) fn size<'de, D: Deserializer<'de>>(file: D) -> Result<Option<u64>, D::Error> {
     read(

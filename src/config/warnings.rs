@@ -12,13 +12,13 @@ use super::reachability::{
     require_host_and_port, require_one_host, require_own_host, require_reachable_by,
 };
 use super::{AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, ServerFile};
-use crate::types::level::Levels;
-use crate::wire::lending;
+use okapifs_protocol::types::level::Levels;
+use okapifs_protocol::wire::lending;
 
 /// A smaller size holds hardly one shard, so its unit was probably forgotten.
 const PLAUSIBLE_BYTES_MIN: u64 = 1_000_000;
 
-pub(crate) trait Warnings: ConfigFile {
+pub trait Warnings: ConfigFile {
     /// Returns a sentence for each value that is accepted although it cannot work as intended.
     fn warnings(&self) -> Vec<String> {
         Vec::new()

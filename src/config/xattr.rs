@@ -10,7 +10,7 @@ const VALUE_MAX: usize = 64 << 10;
 
 /// Returns the value of an extended attribute of `path`. Returns `None` if the filesystem does not
 /// know the attribute, which means that the path is not on an OkapiFS mount.
-pub(crate) fn get(path: &Path, name: &str) -> anyhow::Result<Option<Vec<u8>>> {
+pub fn get(path: &Path, name: &str) -> anyhow::Result<Option<Vec<u8>>> {
     let mut value = Vec::with_capacity(VALUE_MAX);
     match rustix::fs::getxattr(path, name, rustix::buffer::spare_capacity(&mut value)) {
         Ok(_) => Ok(Some(value)),

@@ -11,12 +11,12 @@ use anyhow::Context;
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
 
-use crate::env::system::beneath::PathError;
-use crate::env::system::files::{SECRET, remove_if_exists};
-use crate::env::task;
-use crate::host::agent::daemon::{asked_to_end, serving_runtime};
-use crate::host::config::node_dir::make_dir;
-use crate::wire::metadata::Refusal;
+use okapifs_agent::daemon::{asked_to_end, serving_runtime};
+use okapifs_config::node_dir::make_dir;
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_runtime::system::beneath::PathError;
+use okapifs_runtime::system::files::{SECRET, remove_if_exists};
+use okapifs_runtime::task;
 
 /// Why a call has failed. The engine shows the sentence to the user.
 #[derive(Debug, thiserror::Error)]

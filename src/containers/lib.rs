@@ -1,4 +1,4 @@
-//! Volumes for Docker, Podman and Kubernetes.
+//! Volumes for Docker, Podman and Kubernetes. Start reading at `volumes`.
 //!
 //! A container volume is an OkapiFS volume. Each machine has one mount, which outlives the process
 //! that starts it, and containers get bind mounts of its subdirectories. In Kubernetes, exclusive
@@ -16,10 +16,10 @@
 
 mod calls;
 #[cfg(feature = "kubernetes")]
-pub(crate) mod csi;
+pub mod csi;
 #[cfg(feature = "kubernetes")]
-pub(crate) mod kubernetes;
+pub mod kubernetes;
 mod mount;
 mod options;
-pub(crate) mod plugin;
+pub mod plugin;
 mod volumes;

@@ -16,14 +16,14 @@ use anyhow::{Context, ensure};
 use parking_lot::Mutex;
 
 use super::calls::Error;
-use crate::env::system::beneath::Dir;
-use crate::env::system::lock::DirLock;
-use crate::fuse::{self, MountEntry};
-use crate::host::agent::processes::Running;
-use crate::host::config::find::Cluster;
-use crate::host::config::node_dir::make_dir;
-use crate::node::mount::keeper::abort_if_stuck;
-use crate::node::mount::options::{Options, Source};
+use okapifs_agent::processes::Running;
+use okapifs_config::find::Cluster;
+use okapifs_config::node_dir::make_dir;
+use okapifs_fuse::{self as fuse, MountEntry};
+use okapifs_mount::keeper::abort_if_stuck;
+use okapifs_mount::options::{Options, Source};
+use okapifs_runtime::system::beneath::Dir;
+use okapifs_runtime::system::lock::DirLock;
 
 /// A place for a mount, and the way to start it.
 #[derive(Clone)]

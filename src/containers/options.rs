@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::calls::Error;
-use crate::host::text::volume::{bytes, class, days, files};
-use crate::host::text::words::{tidy, yes_or_no};
-use crate::types::Sealing;
-use crate::types::limits::NAME_MAX;
-use crate::wire::containers::Settings;
+use okapifs_protocol::types::Sealing;
+use okapifs_protocol::types::limits::NAME_MAX;
+use okapifs_protocol::wire::containers::Settings;
+use okapifs_text::volume::{bytes, class, days, files};
+use okapifs_text::words::{tidy, yes_or_no};
 
 const OPTIONS: &str = "size, quota-files, data, parity, min-copies, class, history, protect, encrypt, encrypt-names, uid, gid or mode";
 
@@ -64,7 +64,7 @@ fn apply(settings: &mut Settings, name: &str, value: &str) -> Result<(), String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Limit;
+    use okapifs_protocol::types::Limit;
 
     fn parsed(line: &str) -> Result<Settings, Error> {
         let pairs = line.split(' ').map(|pair| pair.split_once('=').unwrap());

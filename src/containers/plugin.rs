@@ -22,10 +22,10 @@ use super::calls::{self, Error, within};
 use super::mount::SharedMount;
 use super::options;
 use super::volumes::{UPKEEP_INTERVAL, Volumes};
-use crate::env::system::files::{SECRET, write_atomic};
-use crate::host::config::find;
-use crate::host::config::node_dir::make_dir;
-use crate::wire::containers::{Change, Settings, State};
+use okapifs_config::find;
+use okapifs_config::node_dir::make_dir;
+use okapifs_protocol::wire::containers::{Change, Settings, State};
+use okapifs_runtime::system::files::{SECRET, write_atomic};
 
 const SOCKET: &str = "/run/docker/plugins/okapifs.sock";
 const RUN_DIR: &str = "/run/okapifs-plugin";
@@ -59,7 +59,7 @@ struct Call {
 }
 
 /// Serves the engines until SIGTERM. The mount stays.
-pub(crate) fn run(cluster: Option<String>, mount_options: &[String]) -> anyhow::Result<()> {
+pub fn run(cluster: Option<String>, mount_options: &[String]) -> anyhow::Result<()> {
     let activated = socket_from_systemd()?;
     let mount =
         SharedMount::new(RUN_DIR.as_ref(), std::env::current_exe()?, mount_options, Vec::new())?;

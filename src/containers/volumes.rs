@@ -15,12 +15,12 @@ use rustix::io::Errno;
 use super::calls::{Error, InProgress, repeat};
 use super::mount::SharedMount;
 use super::options::is_name;
-use crate::env::system::beneath::{Dir, if_there};
-use crate::host::config::find::Cluster;
-use crate::tools::admin::{self, payload};
-use crate::types::Ino;
-use crate::wire::admin::{Request, Response};
-use crate::wire::containers::{self, Change, Listing, Settings, State, Volume};
+use okapifs_config::find::Cluster;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::containers::{self, Change, Listing, Settings, State, Volume};
+use okapifs_runtime::system::beneath::{Dir, if_there};
+use okapifs_tools::admin::{self, payload};
 
 /// How often the mount is checked, and unfinished deletions are continued.
 pub(super) const UPKEEP_INTERVAL: Duration = Duration::from_secs(30);

@@ -1,5 +1,5 @@
 //! The [`Adapter`] type, through which each method in [`filesystem`](super::filesystem) starts a
-//! call of [`Fs`](crate::client::fs::Fs).
+//! call of [`Fs`](okapifs_client::fs::Fs).
 
 use std::future::Future;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use super::metrics::{Kind, Subject, Wait};
 use super::mount_state::Shared;
 use super::nfs::NfsServer;
 use super::reply::{Answer, Reply};
-use crate::client::fs::Requester;
-use crate::client::journal::requests::Call;
-use crate::types::Ino;
-use crate::wire::activity::Load;
+use okapifs_client::fs::Requester;
+use okapifs_client::journal::requests::Call;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::activity::Load;
 
 /// The object that receives the kernel's FUSE requests.
 pub(super) struct Adapter {

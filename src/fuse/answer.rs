@@ -13,9 +13,9 @@ use tokio::runtime::Handle;
 
 use super::reply::{Answer, Question};
 use super::workarounds::pause::Pause;
-use crate::env::system::panics;
-use crate::env::task;
-use crate::types::Errno;
+use okapifs_protocol::types::Errno;
+use okapifs_runtime::system::panics;
+use okapifs_runtime::task;
 
 /// Passes a successful result to `$ok`, or replies with the errno.
 macro_rules! answer {
@@ -86,7 +86,7 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::fuse::reply::tests::asked;
+    use crate::reply::tests::asked;
 
     #[test]
     fn a_ready_call_finishes_inline_and_a_pending_one_on_the_runtime() {

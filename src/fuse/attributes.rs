@@ -4,8 +4,8 @@ use fuser::{ReplyStatfs, ReplyXattr};
 
 use super::mount_state::Shared;
 use super::reply::Reply;
-use crate::types::{Errno, Ino, limits};
-use crate::wire::queries::Space;
+use okapifs_protocol::types::{Errno, Ino, limits};
+use okapifs_protocol::wire::queries::Space;
 
 /// The total number of inodes reported if there is no limit. It is the most that 32-bit programs
 /// can represent.

@@ -27,10 +27,10 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::time::Instant;
 
-use crate::client::PAGE_INVALIDATION_TIMEOUT;
-use crate::client::fs::{Handle, OpenMode};
-use crate::client::journal::{Journal, tables};
-use crate::types::Ino;
+use okapifs_client::PAGE_INVALIDATION_TIMEOUT;
+use okapifs_client::fs::{Handle, OpenMode};
+use okapifs_client::journal::{Journal, tables};
+use okapifs_protocol::types::Ino;
 
 /// Whether an open file goes through the kernel's page cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
@@ -91,7 +91,9 @@ struct OpenHandle {
     caching: Caching,
 }
 
-tables!(CacheModes: u64 => (Ino, OpenHandle));
+#[derive(Debug, Encode, Decode)]
+struct HandleRow(Ino, OpenHandle);
+tables!(CacheModes: u64 => HandleRow);
 
 impl OpenFiles {
     pub(super) fn new(journal: &Journal) -> Self {
@@ -115,13 +117,13 @@ impl OpenFiles {
         } else {
             file.caching_of(mode)
         };
-        self.journal.put(handle.0, &(ino, OpenHandle { handle, mode, caching }));
+        self.journal.put(handle.0, &HandleRow(ino, OpenHandle { handle, mode, caching }));
         file.handles.push(OpenHandle { handle, mode, caching });
         caching
     }
 
     pub(super) fn inherit(&mut self, is_open: impl Fn(Handle) -> bool) {
-        for (_, (ino, open)) in self.journal.all::<(Ino, OpenHandle)>() {
+        for (_, HandleRow(ino, open)) in self.journal.all::<HandleRow>() {
             match is_open(open.handle) {
                 true => self.files.entry(ino).or_default().handles.push(open),
                 false => self.close(ino, open.handle),
@@ -131,7 +133,7 @@ impl OpenFiles {
 
     /// Removes a closed handle.
     pub(super) fn close(&mut self, ino: Ino, handle: Handle) {
-        self.journal.remove::<(Ino, OpenHandle)>(handle.0);
+        self.journal.remove::<HandleRow>(handle.0);
         if let Some(file) = self.files.get_mut(&ino) {
             file.handles.retain(|open| open.handle != handle);
             if file.handles.is_empty() {

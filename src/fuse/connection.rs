@@ -41,7 +41,7 @@ impl AsFd for Connection {
 impl Connection {
     /// Opens the directory for the filesystem with this device number. The handle always refers to
     /// the same connection, and does not block unmounting.
-    pub(crate) fn of(device: &str) -> io::Result<Self> {
+    pub fn of(device: &str) -> io::Result<Self> {
         let (_, number) = device.split_once(':').unwrap_or_default();
         let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = match mount_fusectl() {
@@ -61,7 +61,7 @@ impl Connection {
         Ok(Self(directory))
     }
 
-    pub(crate) fn try_clone(&self) -> io::Result<Self> {
+    pub fn try_clone(&self) -> io::Result<Self> {
         self.0.try_clone().map(Self)
     }
 

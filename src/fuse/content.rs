@@ -18,9 +18,9 @@ use super::racing_create::Opener;
 use super::reader::Reader;
 use super::reply::{Answer, Reply};
 use super::translate::{self, permissions};
-use crate::client::fs::{Caller, Handle, Place};
-use crate::types::Errno;
-use crate::wire::activity::Load;
+use okapifs_client::fs::{Caller, Handle, Place};
+use okapifs_protocol::types::Errno;
+use okapifs_protocol::wire::activity::Load;
 
 pub(super) fn create(
     on: &Adapter,

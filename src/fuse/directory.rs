@@ -18,10 +18,10 @@ use bincode::{Decode, Encode};
 use parking_lot::Mutex;
 
 use super::translate::Numbers;
-use crate::client::fs::{Fs, Listing, SnapshotHold};
-use crate::client::journal::{Journal, Table, tables};
-use crate::types::{Attr, Errno, FileKind, Ino};
-use crate::wire::queries::DirEntry;
+use okapifs_client::fs::{Fs, Listing, SnapshotHold};
+use okapifs_client::journal::{Journal, Table, tables};
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
+use okapifs_protocol::wire::queries::DirEntry;
 
 /// Entries fetched at a time.
 const PORTION: u32 = 1024;

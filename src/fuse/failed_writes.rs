@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::types::Ino;
+use okapifs_protocol::types::Ino;
 
 /// The time within which the kernel truncates a file after a direct write has failed.
 const TRUNCATED_WITHIN: Duration = Duration::from_secs(2);

@@ -1,13 +1,13 @@
-//! Passes the [change feed](crate::wire::feed) on to `okapifs watch`.
+//! Passes the [change feed](okapifs_protocol::wire::feed) on to `okapifs watch`.
 
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 
 use super::mount_state::Shared;
-use crate::types::{Errno, Ino};
-use crate::wire::feed::{Kind, Polled};
-use crate::wire::{decode, encode};
+use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::wire::feed::{Kind, Polled};
+use okapifs_protocol::wire::{decode, encode};
 
 /// A running call blocks upgrades and `umount`, so a poll does not wait for an outage to end.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);

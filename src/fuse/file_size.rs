@@ -36,8 +36,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::mount_state::Shared;
-use crate::env::task;
-use crate::types::{Attr, Ino};
+use okapifs_protocol::types::{Attr, Ino};
+use okapifs_runtime::task;
 
 impl Shared {
     /// Updates the kernel's file size before a direct write fails. After a failed write that would

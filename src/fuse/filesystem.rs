@@ -1,5 +1,5 @@
 //! The FUSE entry points: one method per request type, which maps the request to
-//! [`client::fs`](crate::client::fs).
+//! [`client::fs`](okapifs_client::fs).
 //!
 //! A request with logic of its own, or whose handler serves several request types, is passed on to
 //! [`names`], [`handles`], [`content`], [`listings`] or [`locks`].
@@ -34,11 +34,11 @@ use super::reader::Reader;
 use super::reply::{Answer, Delivery};
 use super::translate::{self, caller, file_type, permissions};
 use super::{content, feed, listings, names};
-use crate::client::fs::{Handle, NewInode, SetAttr};
-use crate::client::journal::requests::RESENT;
-use crate::env::system::mount_sync::SyncIoctl;
-use crate::types::{self, Errno, FileKind, LockKind, LockRange};
-use crate::wire::feed::{ATTRIBUTE, TOUCH_ATTRIBUTE};
+use okapifs_client::fs::{Handle, NewInode, SetAttr};
+use okapifs_client::journal::requests::RESENT;
+use okapifs_protocol::types::{self, Errno, FileKind, LockKind, LockRange};
+use okapifs_protocol::wire::feed::{ATTRIBUTE, TOUCH_ATTRIBUTE};
+use okapifs_runtime::system::mount_sync::SyncIoctl;
 
 impl Filesystem for Adapter {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {

@@ -39,9 +39,9 @@ use super::invalidate::clamp;
 use super::metrics;
 use super::mount_state::Shared;
 use super::workarounds::listening::Listening;
-use crate::client::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
-use crate::env::task;
-use crate::types::{Attr, Ino};
+use okapifs_client::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
+use okapifs_protocol::types::{Attr, Ino};
+use okapifs_runtime::task;
 
 /// How long a recall waits for the kernel to create an inode from a reply.
 const INSTANTIATION_TIMEOUT: Duration = Duration::from_secs(2);

@@ -9,8 +9,8 @@ use fuser::{INodeNo, ReplyEntry, Request};
 use super::adapter::Adapter;
 use super::answer::answer;
 use super::metrics::Kind;
-use crate::client::fs::Fs;
-use crate::types::{Attr, Errno, Ino};
+use okapifs_client::fs::Fs;
+use okapifs_protocol::types::{Attr, Errno, Ino};
 
 #[derive(Clone, Copy)]
 pub(super) enum Wanted {

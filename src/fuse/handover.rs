@@ -19,10 +19,10 @@ use tokio::sync::oneshot;
 
 use super::connection::Connection;
 use super::leftovers;
-use crate::client::journal::tables;
-use crate::env::task;
+use okapifs_client::journal::tables;
+use okapifs_runtime::task;
 
-pub(crate) use super::workarounds::handshake::LockWait;
+pub use super::workarounds::handshake::LockWait;
 use super::workarounds::handshake::{self, Feed, Handshake};
 
 use super::mount::{self, Mount, MountOptions, Parts};
@@ -30,20 +30,20 @@ use super::mount_state::Shared;
 use super::workarounds::pause::Paused;
 
 use super::snapshot_numbers::SnapshotNumbers;
-use crate::client::fs::Fs;
+use okapifs_client::fs::Fs;
 
 /// The values that are fixed for the life of a connection.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(crate) struct Terms {
+pub struct Terms {
     /// `major:minor`, which distinguishes this mount from a later one at the same path.
-    pub(crate) device: String,
+    pub device: String,
     pub(super) handshake: Handshake,
 }
 
 tables!(Terms: () => Terms);
 
 /// A connection that another process still serves. Dropping this leaves it untouched.
-pub(crate) struct Adoption {
+pub struct Adoption {
     mountpoint: PathBuf,
     terms: Terms,
     parts: Parts,
@@ -60,22 +60,22 @@ pub(super) struct Resumption {
 
 impl Mount {
     /// Returns what [`Adoption::new`] needs, unless the mountpoint no longer leads to this mount.
-    pub(crate) fn offer(&self) -> io::Result<Option<(Terms, BorrowedFd<'_>)>> {
+    pub fn offer(&self) -> io::Result<Option<(Terms, BorrowedFd<'_>)>> {
         Ok(self.is_mounted()?.then(|| (self.terms.clone(), self.fuse_device.as_fd())))
     }
 
     /// Stops reading requests, and waits until no call runs. That may never happen.
-    pub(crate) async fn pause(&self) -> io::Result<Paused> {
+    pub async fn pause(&self) -> io::Result<Paused> {
         self.state()?.pause.begin(self.mountpoint.clone(), self.threads).await
     }
 
     /// Returns the descriptors that a keeper holds.
-    pub(crate) fn descriptors(&self) -> io::Result<(OwnedFd, Connection)> {
+    pub fn descriptors(&self) -> io::Result<(OwnedFd, Connection)> {
         Ok((self.fuse_device.try_clone()?.into(), self.connection()?))
     }
 
     /// Continues on the connection of a process that has died. `fs` comes from [`Fs::restart`].
-    pub(crate) fn restart(
+    pub fn restart(
         fs: &Arc<Fs>,
         options: &MountOptions,
         kernel: (OwnedFd, Connection),
@@ -118,7 +118,7 @@ impl Mount {
 
 impl Adoption {
     /// Prepares to serve a connection. After an error, `fs` can still get a new mount.
-    pub(crate) fn new(
+    pub fn new(
         fs: Arc<Fs>,
         options: &MountOptions,
         terms: Terms,
@@ -132,7 +132,7 @@ impl Adoption {
     }
 
     /// Loads the adapter's tables. Call this after [`Fs::inherit`].
-    pub(crate) fn inherit(&self) {
+    pub fn inherit(&self) {
         let Shared { fs, known, nodes, open_files, directories, removals, lost_renames, .. } =
             &*self.parts.shared;
         *nodes.snapshots.lock() = SnapshotNumbers::new(fs.journal());
@@ -146,7 +146,7 @@ impl Adoption {
 
     /// Takes the connection that the old process has given up, with its unanswered requests. The
     /// session continues once [`Mount::run`] uses the device.
-    pub(crate) fn complete(self, waits: Vec<LockWait>) -> Mount {
+    pub fn complete(self, waits: Vec<LockWait>) -> Mount {
         let Self { mountpoint, terms, parts, feed } = self;
         let (paused, (done, is_done)) = (parts.shared.pause.hold_waits(), oneshot::channel());
         let (fs, shared) = (Arc::clone(&parts.shared.fs), Arc::downgrade(&parts.shared));

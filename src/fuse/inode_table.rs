@@ -9,7 +9,7 @@
 //! **The kernel's cached file size.** A write to a file with O_APPEND has that size as its offset,
 //! unless the program has marked the write as not appending (RWF_NOAPPEND of pwritev2(2), which
 //! musl passes with every pwrite). Only the offset distinguishes the two cases
-//! ([`Place`](crate::client::fs::Place)). The kernel may or may not have applied any given reply,
+//! ([`Place`](okapifs_client::fs::Place)). The kernel may or may not have applied any given reply,
 //! because it discards replies that were overtaken. So this module keeps a lower and an upper
 //! bound, which are equal unless another machine extends the file. A local write is authoritative,
 //! because the kernel has no other write in flight that would change the file's size.
@@ -34,9 +34,9 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::cache_mode::FileView;
-use crate::client::journal::{Journal, JournaledMap, RowKey, tables};
-use crate::env::wait;
-use crate::types::{DataVersion, Ino};
+use okapifs_client::journal::{Journal, JournaledMap, tables};
+use okapifs_protocol::types::{DataVersion, Ino};
+use okapifs_runtime::wait;
 
 /// The time within which the kernel reports a forgotten inode and a FUSE thread reads the report.
 const FORGOTTEN_WITHIN: Duration = Duration::from_millis(20);
@@ -123,17 +123,7 @@ struct Inode {
     /// The latest name and the one before it, which are equal if there has been only one.
     names: [NameKey; 2],
 }
-tables!(Inodes: INodeNo => Inode);
-
-impl RowKey for INodeNo {
-    fn to_numbers(self) -> (u64, u64) {
-        (self.0, 0)
-    }
-
-    fn from_numbers((number, _): (u64, u64)) -> Self {
-        Self(number)
-    }
-}
+tables!(Inodes: u64 => Inode);
 
 /// A hash of a name and its directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
@@ -174,7 +164,7 @@ impl InodeTable {
             delivered_ends: (size, size),
             names: [name; 2],
         };
-        let mut inode = inodes.get(&node).copied().unwrap_or(new);
+        let mut inode = inodes.get(&node.0).copied().unwrap_or(new);
         let (hints, permissions) = (&mut *self.hints.lock(), Permissions::of(attr));
         let hint = hints.inodes.entry(node).or_default();
         hints.clock += 1;
@@ -194,7 +184,7 @@ impl InodeTable {
         if inode.names[0] != name {
             inode.names = [name, inode.names[0]];
         }
-        inodes.insert(node, inode);
+        inodes.insert(node.0, inode);
     }
 
     /// Returns the least recently used inodes if there are too many. They stay
@@ -205,7 +195,8 @@ impl InodeTable {
             return Vec::new();
         }
         hints.additions_due = self.limit / PRUNED_PART;
-        let used = |node: &INodeNo| (hints.inodes.get(node).map_or(0, |hint| hint.used), node.0);
+        let used =
+            |&node: &u64| (hints.inodes.get(&INodeNo(node)).map_or(0, |hint| hint.used), node);
         let mut oldest = Vec::from_iter(inodes.keys().map(used));
         let surplus = inodes.len() - (self.limit - self.limit / PRUNED_PART);
         oldest.select_nth_unstable(surplus - 1);
@@ -243,29 +234,29 @@ impl InodeTable {
 
     /// The recent names of an inode other than `name`.
     pub(super) fn other_names(&self, node: INodeNo, name: NameKey) -> Vec<NameKey> {
-        let names = self.inodes.lock().get(&node).map(|inode| inode.names);
+        let names = self.inodes.lock().get(&node.0).map(|inode| inode.names);
         names.into_iter().flatten().filter(|other| *other != name).collect()
     }
 
     /// Returns true if `name` is one of the inode's recent names.
     pub(super) fn has_name(&self, node: INodeNo, name: NameKey) -> bool {
-        self.inodes.lock().get(&node).is_some_and(|inode| inode.names.contains(&name))
+        self.inodes.lock().get(&node.0).is_some_and(|inode| inode.names.contains(&name))
     }
 
     /// Returns true if the kernel last found the inode by this name.
     pub(super) fn is_latest_name(&self, node: INodeNo, name: NameKey) -> bool {
-        self.inodes.lock().get(&node).is_some_and(|inode| inode.names[0] == name)
+        self.inodes.lock().get(&node.0).is_some_and(|inode| inode.names[0] == name)
     }
 
     /// Subtracts lookups that the kernel has forgotten. Returns true if none remain.
     pub(super) fn forgets(&self, node: INodeNo, lookups: u64) -> bool {
         let mut inodes = self.inodes.lock();
-        let is_gone = inodes.get(&node).is_none_or(|inode| inode.lookups <= lookups);
+        let is_gone = inodes.get(&node.0).is_none_or(|inode| inode.lookups <= lookups);
         if is_gone {
-            inodes.remove(node);
+            inodes.remove(node.0);
             self.hints.lock().inodes.remove(&node);
         } else {
-            inodes.change(node, |inode| inode.lookups -= lookups);
+            inodes.change(node.0, |inode| inode.lookups -= lookups);
         }
         drop(inodes);
         let mut inherited = self.inherited.lock();
@@ -301,7 +292,7 @@ impl InodeTable {
     /// Like [`Self::refers_to`], without a timeout.
     async fn when_reference_is_known(&self, node: INodeNo, lookups: u64) -> bool {
         wait::until(&self.forgotten, || {
-            let found = self.inodes.lock().get(&node).map(|inode| (inode.lookups, inode.names));
+            let found = self.inodes.lock().get(&node.0).map(|inode| (inode.lookups, inode.names));
             match found.filter(|(known, _)| *known > lookups) {
                 None => Some(false),
                 Some((_, [name, _])) => self.renaming.lock().contains(&name).then_some(true),
@@ -325,7 +316,12 @@ impl InodeTable {
 
     /// Returns the regular files that the kernel knows.
     pub(super) fn files(&self) -> Vec<INodeNo> {
-        self.inodes.lock().iter().filter(|(_, it)| it.is_file).map(|(node, _)| *node).collect()
+        self.inodes
+            .lock()
+            .iter()
+            .filter(|(_, it)| it.is_file)
+            .map(|(node, _)| INodeNo(*node))
+            .collect()
     }
 
     pub(super) fn doubt(&self, node: INodeNo) {
@@ -341,12 +337,12 @@ impl InodeTable {
     }
 
     pub(super) fn lookups(&self, node: INodeNo) -> u64 {
-        self.inodes.lock().get(&node).map_or(0, |inode| inode.lookups)
+        self.inodes.lock().get(&node.0).map_or(0, |inode| inode.lookups)
     }
 
     /// Returns true if the kernel knows the inode.
     pub(super) fn knows(&self, node: INodeNo) -> bool {
-        self.inodes.lock().contains_key(&node)
+        self.inodes.lock().contains_key(&node.0)
     }
 
     /// Like [`Self::knows`], but false if a dead process may have missed the kernel's FORGET.
@@ -356,12 +352,12 @@ impl InodeTable {
 
     /// Returns true if the kernel knows the inode and it is a regular file.
     pub(super) fn knows_file(&self, node: INodeNo) -> bool {
-        self.inodes.lock().get(&node).is_some_and(|inode| inode.is_file)
+        self.inodes.lock().get(&node.0).is_some_and(|inode| inode.is_file)
     }
 
     /// Returns the lower and upper bound of the kernel's cached size of a file.
     pub(super) fn ends(&self, node: INodeNo) -> Option<(u64, u64)> {
-        self.inodes.lock().get(&node).map(|inode| inode.ends)
+        self.inodes.lock().get(&node.0).map(|inode| inode.ends)
     }
 
     /// Returns true if the file is steady, and these attributes keep it so.
@@ -446,7 +442,7 @@ impl InodeTable {
     }
 
     fn change(&self, node: INodeNo, change: impl FnOnce(&mut Inode)) {
-        self.inodes.lock().change(node, change);
+        self.inodes.lock().change(node.0, change);
     }
 }
 
@@ -460,8 +456,8 @@ impl Inode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fuse::translate::bare;
-    use crate::types::FileKind;
+    use crate::translate::bare;
+    use okapifs_protocol::types::FileKind;
 
     const FILE: INodeNo = INodeNo(7);
     const LIMIT: usize = 16;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use fuser::INodeNo;
 
 use super::mount_state::Shared;
-use crate::env::task;
+use okapifs_runtime::task;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 

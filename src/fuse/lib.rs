@@ -1,5 +1,5 @@
-//! The FUSE adapter: translates kernel requests into calls of [`client::fs`](crate::client::fs),
-//! and keeps the kernel's caches coherent with other mounts.
+//! The FUSE adapter: translates kernel requests into calls of [`client::fs`](okapifs_client::fs),
+//! and keeps the kernel's caches coherent with other mounts. Start reading at `filesystem`.
 //!
 //! # The life of a request
 //!
@@ -89,7 +89,7 @@ mod leftovers;
 mod listings;
 mod locks;
 mod mappings;
-pub(crate) mod metrics;
+pub mod metrics;
 mod mount;
 mod mount_state;
 mod mountinfo;
@@ -112,18 +112,17 @@ mod translate;
 mod watch;
 mod workarounds;
 
-pub(crate) use self::mountinfo::{MountEntry, disk_of, mounted_at};
+pub use self::mountinfo::{MountEntry, disk_of, mounted_at};
 pub use capabilities::request_limit;
 pub use connection::Connection;
-pub(crate) use handover::{Adoption, LockWait, Terms};
-pub(crate) use mount::flags_at;
-#[cfg(feature = "kubernetes")]
-pub(crate) use mount::swap;
+pub use handover::{Adoption, LockWait, Terms};
+pub use mount::flags_at;
+pub use mount::swap;
 pub use mount::{Mount, MountFlags, MountOptions, Unmounted, device_at, reserve, unmount};
 pub use mountpoint::{
     MountError, Wanted, clear_dead, is_automounted, is_dead, is_seen, is_there, mountpoints,
     resolve, usable,
 };
 pub use translate::Numbers;
-pub(crate) use workarounds::pause::Paused;
-pub(crate) use workarounds::resend::{is_connected, wait_for_dead_threads};
+pub use workarounds::pause::Paused;
+pub use workarounds::resend::{is_connected, wait_for_dead_threads};

@@ -13,7 +13,7 @@ use super::directory::Row;
 use super::metrics::Kind;
 use super::mount_state::{Entry, NOTHING};
 use super::reply::Delivery;
-use crate::client::fs::Fs;
+use okapifs_client::fs::Fs;
 
 /// Lists entries with their attributes. The kernel always asks for attributes at the start of a
 /// directory, and later if a program has looked at the attributes of entries.

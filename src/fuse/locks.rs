@@ -12,8 +12,8 @@ use super::mount_state::Shared;
 use super::reply::{Answer, Delivery, Reply};
 use super::translate::lock_mode;
 use super::workarounds::handshake::LockWait;
-use crate::client::fs::{Handle, Lock};
-use crate::types::{Errno, LockKind, LockMode, LockOwner, LockRange};
+use okapifs_client::fs::{Handle, Lock};
+use okapifs_protocol::types::{Errno, LockKind, LockMode, LockOwner, LockRange};
 
 /// Builds a lock without a mode. The kernel passes the mode separately, as a number.
 pub(super) fn unlocked(

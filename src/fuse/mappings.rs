@@ -7,10 +7,10 @@ use std::sync::Arc;
 use fuser::INodeNo;
 
 use super::mount_state::Shared;
-use crate::client::WalFile;
-use crate::env::system::proc;
-use crate::env::task;
-use crate::types::Ino;
+use okapifs_client::WalFile;
+use okapifs_protocol::types::Ino;
+use okapifs_runtime::system::proc;
+use okapifs_runtime::task;
 
 impl Shared {
     /// Writes back the changes that local programs have made to the file through mappings.

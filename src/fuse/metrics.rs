@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use crate::client::activity::WaitingCall;
-use crate::client::fs::{Fs, Handle};
-use crate::env::metrics::{Counter, Durations, Page};
-use crate::types::{Errno, Ino, LockMode};
-use crate::wire::activity::Call;
+use okapifs_client::activity::WaitingCall;
+use okapifs_client::fs::{Fs, Handle};
+use okapifs_protocol::types::{Errno, Ino, LockMode};
+use okapifs_protocol::wire::activity::Call;
+use okapifs_runtime::metrics::{Counter, Durations, Page};
 
 /// The category of a request in the metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -101,7 +101,7 @@ impl Wait {
 }
 
 /// Adds this mount's metrics to `page`.
-pub(crate) fn page(page: &mut Page, fs: &Fs) {
+pub fn page(page: &mut Page, fs: &Fs) {
     let by_kind = || Kind::NAMES.iter().map(|name| Some(("op", *name))).zip(&REQUESTS);
     page.durations(
         "fuse_request_duration_seconds",

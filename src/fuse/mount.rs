@@ -48,8 +48,8 @@ use super::translate::Numbers;
 use super::watch::Watch;
 use super::workarounds::handshake;
 use super::workarounds::listening::Listening;
-use crate::client::fs::Fs;
-use crate::env::task;
+use okapifs_client::fs::Fs;
+use okapifs_runtime::task;
 
 /// How far the kernel reads ahead, in KiB. The client cannot tell these reads from demanded ones,
 /// and each page fault causes as many, so the deep window is left to the client's own read-ahead.
@@ -326,7 +326,7 @@ impl MountFlags {
     }
 
     /// Returns the flags that the kernel shows now, and keeps the one that it never shows.
-    pub(crate) fn updated(self, shown: Self) -> Self {
+    pub fn updated(self, shown: Self) -> Self {
         Self(shown.0 | self.0 & IDMAP)
     }
 
@@ -377,7 +377,7 @@ impl MountFlags {
     }
 
     /// Returns true if a change of a directory must be durable when its call returns.
-    pub(crate) fn syncs_directories(self) -> bool {
+    pub fn syncs_directories(self) -> bool {
         self.0 & (libc::MS_DIRSYNC | libc::MS_SYNCHRONOUS) != 0
     }
 
@@ -388,7 +388,7 @@ impl MountFlags {
 }
 
 /// The current flags of the OkapiFS mount at `path`, alive or dead, including changes by `remount`.
-pub(crate) fn flags_at(path: &Path) -> io::Result<Option<MountFlags>> {
+pub fn flags_at(path: &Path) -> io::Result<Option<MountFlags>> {
     let ours = mountinfo::mounted_at(path)?.filter(|entry| entry.is_okapifs());
     Ok(ours.map(|entry| MountFlags::shown(&entry.mount_options, &entry.filesystem_options)))
 }
@@ -472,7 +472,7 @@ pub(super) fn begin<T>(
     invalidate::start(notifier, queue)?;
     task::spawn_on(&runtime, release_unused(Arc::downgrade(&shared)));
     task::spawn_on(&runtime, limit_inodes(Arc::downgrade(&shared)));
-    fs.activity.set_programs(Box::new(Arc::clone(&shared.watch)));
+    fs.activity.set_programs(Arc::<Watch>::clone(&shared.watch));
     fs.kernel_is(Arc::new(Caches::new(listening, &shared, runtime)));
     Ok((Parts { session, shared, fuse_device, connection, threads }, outcome))
 }
@@ -547,7 +547,7 @@ fn attach(filesystem: &OwnedFd, mountpoint: &Path, place: Place) -> Result<(), M
 
 /// Attaches `newer` beneath the mount at `mountpoint`, and then detaches that mount. Fails with
 /// EINVAL before Linux 6.5.
-pub(crate) fn swap(newer: &OwnedFd, mountpoint: &Path) -> io::Result<()> {
+pub fn swap(newer: &OwnedFd, mountpoint: &Path) -> io::Result<()> {
     let older = look_at(mountpoint)?;
     let beneath = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH
         | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH

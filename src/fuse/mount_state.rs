@@ -35,9 +35,9 @@ use super::watch::Watch;
 use super::workarounds::pause::Pause;
 use super::workarounds::removals::Removals;
 use super::workarounds::renames::LostRenames;
-use crate::client::WalFile;
-use crate::client::fs::{Fs, Handle, OpenMode, Origin, Place, Preparation, SetAttr};
-use crate::types::{Attr, Errno, FileKind, Ino};
+use okapifs_client::WalFile;
+use okapifs_client::fs::{Fs, Handle, OpenMode, Origin, Place, Preparation, SetAttr};
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
 
 /// The inode number in a negative entry.
 pub(super) const NOTHING: INodeNo = INodeNo(0);
@@ -59,7 +59,7 @@ pub(super) struct Shared {
     pub directories: Directories,
     /// The inodes that the kernel knows.
     pub known: InodeTable,
-    /// See [`Kernel::progress`](crate::client::Kernel::progress).
+    /// See [`Kernel::progress`](okapifs_client::Kernel::progress).
     pub invalidation_steps: AtomicU64,
     /// Held while the client forgets an inode, so that it cannot drop the pin of a new lookup.
     releasing: Mutex<()>,

@@ -13,7 +13,7 @@ pub(super) const FSTYPE: &str = "fuse.okapifs";
 
 /// One mounted filesystem.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct MountEntry {
+pub struct MountEntry {
     /// The mount ID.
     id: u64,
     /// The ID of the parent mount.
@@ -35,24 +35,23 @@ pub(crate) struct MountEntry {
 }
 
 impl MountEntry {
-    pub(crate) fn is_okapifs(&self) -> bool {
+    pub fn is_okapifs(&self) -> bool {
         self.fstype == FSTYPE
     }
 
-    pub(crate) fn all() -> io::Result<Vec<Self>> {
+    pub fn all() -> io::Result<Vec<Self>> {
         Ok(parse(&std::fs::read("/proc/self/mountinfo")?).collect())
     }
 
     /// Returns the mount in which `path` lies.
-    pub(crate) fn holding(path: &Path) -> io::Result<Option<Self>> {
+    pub fn holding(path: &Path) -> io::Result<Option<Self>> {
         let (path, mut table) = (path.canonicalize()?, Self::all()?);
         table.retain(|entry| path.starts_with(&entry.mountpoint));
         Ok(path.ancestors().find_map(|above| seen_at(above, table.iter().cloned())))
     }
 
     /// Returns true if unmounting `mountpoint` once would uncover an OkapiFS mount.
-    #[cfg(feature = "kubernetes")]
-    pub(crate) fn is_stacked_at(mountpoint: &Path) -> io::Result<bool> {
+    pub fn is_stacked_at(mountpoint: &Path) -> io::Result<bool> {
         let mut stack = Self::all()?;
         stack.retain(|entry| entry.mountpoint == mountpoint);
         let Some(top) = seen_at(mountpoint, stack.iter().cloned()) else { return Ok(false) };
@@ -61,12 +60,12 @@ impl MountEntry {
 }
 
 /// Returns the filesystem that is visible at `mountpoint`, if any is mounted there.
-pub(crate) fn mounted_at(mountpoint: &Path) -> io::Result<Option<MountEntry>> {
+pub fn mounted_at(mountpoint: &Path) -> io::Result<Option<MountEntry>> {
     Ok(seen_at(mountpoint, MountEntry::all()?.into_iter()))
 }
 
 /// Returns the mountpoint and the device of the filesystem that holds `path`.
-pub(crate) fn disk_of(path: &Path) -> io::Result<Option<(PathBuf, String)>> {
+pub fn disk_of(path: &Path) -> io::Result<Option<(PathBuf, String)>> {
     Ok(MountEntry::holding(path)?.map(|entry| (entry.mountpoint, entry.source)))
 }
 

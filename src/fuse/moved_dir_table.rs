@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use fuser::INodeNo;
 use parking_lot::Mutex;
 
-use crate::types::Ino;
+use okapifs_protocol::types::Ino;
 
 /// How long a program waits for the kernel's locks. The wait needs a limit, because their holder
 /// may be waiting for that program.

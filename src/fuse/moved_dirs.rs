@@ -34,8 +34,8 @@ use super::mount_state::Shared;
 use super::moved_dir_table::{MOVE_TIMEOUT, Moved};
 use super::thread::Thread;
 use super::workarounds::rename_call::{self, node_at};
-use crate::env::task;
-use crate::types::{Attr, FileKind, Ino};
+use okapifs_protocol::types::{Attr, FileKind, Ino};
+use okapifs_runtime::task;
 
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 

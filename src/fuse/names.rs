@@ -10,8 +10,8 @@ use super::metrics::Kind;
 use super::reader::Reader;
 use super::reply::Answer;
 use super::translate;
-use crate::client::fs::{Caller, NewInode};
-use crate::types::{Attr, Errno};
+use okapifs_client::fs::{Caller, NewInode};
+use okapifs_protocol::types::{Attr, Errno};
 
 /// A name in a directory.
 type Name<'a> = (INodeNo, &'a [u8]);

@@ -29,11 +29,11 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::thread::Thread;
-use crate::client::fs::{Fs, Prepare, SetAttr};
-use crate::client::journal::requests::without_receipts;
-use crate::types::acl::ACCESS_ACL;
-use crate::types::limits::CAPABILITY;
-use crate::types::{Attr, Errno, FileKind, Ino};
+use okapifs_client::fs::{Fs, Prepare, SetAttr};
+use okapifs_client::journal::requests::without_receipts;
+use okapifs_protocol::types::acl::ACCESS_ACL;
+use okapifs_protocol::types::limits::CAPABILITY;
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
 
 const SETUID: u16 = 0o4000;
 const SETGID: u16 = 0o2000;

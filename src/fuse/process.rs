@@ -9,7 +9,7 @@
 //! A thread that has handled the signal and is exiting has no pending signals. `/proc/PID/stat`
 //! shows that it is exiting, and its exit code.
 
-use crate::env::system::proc::{self, Stat, field, mask, signal_bit};
+use okapifs_runtime::system::proc::{self, Stat, field, mask, signal_bit};
 
 /// The expected fate of a waiting thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -2,20 +2,19 @@
 //!
 //! It never reads `/proc/PID/cmdline`, which can contain passwords and can block on this mount.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
 use super::watch::Watch;
-use crate::client::activity::{Programs, WaitingCall};
-use crate::env::system::proc::{self, Stat};
-use crate::wire::activity::{Process, ProcessState};
+use okapifs_client::activity::{Programs, WaitingCall};
+use okapifs_protocol::wire::activity::{Process, ProcessState};
+use okapifs_runtime::system::proc::{self, Stat};
 
 /// `USER_HZ`, the unit of the times in `/proc`.
 const TICKS_PER_SECOND: u64 = 100;
 
-impl Programs for Arc<Watch> {
+impl Programs for Watch {
     fn waiting_calls(&self) -> Vec<WaitingCall> {
         self.requests().iter().filter_map(|request| request.describe()).collect()
     }

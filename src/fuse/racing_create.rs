@@ -8,10 +8,10 @@
 use super::mount_state::Shared;
 use super::privileges::Author;
 use super::reader::Reader;
-use crate::client::fs::{Handle, OpenMode, SetAttr};
-use crate::types::acl::ACCESS_ACL;
-use crate::types::gates::{Gate, READ, WRITE};
-use crate::types::{Attr, Errno, FileKind, Ino};
+use okapifs_client::fs::{Handle, OpenMode, SetAttr};
+use okapifs_protocol::types::acl::ACCESS_ACL;
+use okapifs_protocol::types::gates::{Gate, READ, WRITE};
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
 
 const STICKY: u16 = 0o1000;
 

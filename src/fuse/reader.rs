@@ -1,6 +1,6 @@
 //! Checks that the caller of a request may read an inode in a snapshot.
 //!
-//! The kernel has checked the old modes already. This adds the [`Gates`](crate::types::Gates), on
+//! The kernel has checked the old modes already. This adds the [`Gates`](okapifs_protocol::types::Gates), on
 //! the requests that the kernel sends for every caller: `open`, `opendir` and `getxattr`. Lookups
 //! are checked too, but the kernel shares their answers between users for a second. A lookup of a
 //! directory passes, so that an owner can reach their own files below a directory closed since.
@@ -8,9 +8,9 @@
 use fuser::Request;
 
 use super::thread::Thread;
-use crate::client::fs::Fs;
-use crate::types::gates::{EXECUTE, Gate, READ, User};
-use crate::types::{Attr, Errno, FileKind, Ino};
+use okapifs_client::fs::Fs;
+use okapifs_protocol::types::gates::{EXECUTE, Gate, READ, User};
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
 
 /// The kernel's flag for opening a file in order to run it.
 const FMODE_EXEC: i32 = 0x20;

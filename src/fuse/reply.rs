@@ -23,9 +23,9 @@ use super::metrics::Wait;
 use super::process::{self, Fate};
 use super::retries::Retries;
 use super::watch::{Waiting, Watch};
-use crate::client::activity::WaitingCall;
-use crate::client::journal::requests::Call;
-use crate::types::Errno;
+use okapifs_client::activity::WaitingCall;
+use okapifs_client::journal::requests::Call;
+use okapifs_protocol::types::Errno;
 
 /// Whether a reply reached the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -230,10 +230,10 @@ pub(super) mod tests {
     use std::sync::mpsc::{Receiver, Sender, channel};
 
     use super::*;
-    use crate::fuse::metrics::Kind;
+    use crate::metrics::Kind;
 
     /// A fake reply object. It records its reply, or EIO if it is dropped without one.
-    pub(in crate::fuse) struct Asked(Option<Sender<Result<&'static str, Errno>>>);
+    pub(crate) struct Asked(Option<Sender<Result<&'static str, Errno>>>);
 
     impl Answer for Asked {
         fn refuse(self, errno: Errno) {
@@ -256,15 +256,15 @@ pub(super) mod tests {
     }
 
     /// Returns a reply and a channel that receives what the kernel would.
-    pub(in crate::fuse) fn asked() -> (Reply<Asked>, Receiver<Result<&'static str, Errno>>) {
+    pub(crate) fn asked() -> (Reply<Asked>, Receiver<Result<&'static str, Errno>>) {
         let (sender, heard) = channel();
         let question = Question {
             unique: 7,
-            call: Arc::<crate::client::journal::requests::Requests>::default().arrive(7),
+            call: Arc::<okapifs_client::journal::requests::Requests>::default().arrive(7),
             thread: 0,
             watch: Arc::new(Watch::new()),
             retries: Arc::default(),
-            wait: Wait::begin(Kind::Open.on(crate::types::Ino::ROOT)),
+            wait: Wait::begin(Kind::Open.on(okapifs_protocol::types::Ino::ROOT)),
             answer: Mutex::new(Some(Asked(Some(sender)))),
             abandoned: AtomicBool::new(false),
             is_watched: AtomicBool::new(false),

@@ -8,9 +8,9 @@ use bincode::{Decode, Encode};
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
-use crate::client::journal::{Journal, JournaledMap, tables};
-use crate::env::random::{Random, SystemRandom};
-use crate::types::Ino;
+use okapifs_client::journal::{Journal, JournaledMap, tables};
+use okapifs_protocol::types::Ino;
+use okapifs_runtime::random::{Random, SystemRandom};
 
 /// The last sixteenth of the 32-bit numbers.
 pub(super) const RESERVED: RangeInclusive<u64> = 0xf000_0000..=0xffff_ffff;

@@ -5,7 +5,7 @@
 
 use std::fs;
 
-use crate::env::system::proc;
+use okapifs_runtime::system::proc;
 
 /// CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH.
 const READS_EVERYTHING: u64 = 0b110;

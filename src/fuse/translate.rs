@@ -11,11 +11,11 @@ use parking_lot::Mutex;
 
 use super::capabilities::REQUEST_BYTES_MAX;
 use super::snapshot_numbers::{RESERVED, SnapshotNumbers};
-use crate::client::fs::{Allocate, Caller, OpenMode, Seek, SetAttr};
-use crate::client::journal::Journal;
-use crate::env::clock::{Clock, SystemClock, timestamp};
-use crate::types::{Attr, Errno, FileKind, Ino, LockMode, Timestamp};
-use crate::wire::mutations::{RenameMode, XattrMode};
+use okapifs_client::fs::{Allocate, Caller, OpenMode, Seek, SetAttr};
+use okapifs_client::journal::Journal;
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, LockMode, Timestamp};
+use okapifs_protocol::wire::mutations::{RenameMode, XattrMode};
+use okapifs_runtime::clock::{Clock, SystemClock, timestamp};
 
 /// Unit of `st_blocks`, in bytes.
 const STAT_BLOCK: u64 = 512;

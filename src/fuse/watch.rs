@@ -35,7 +35,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::interrupts::{Suspect, UnderWay};
 use super::process::{self, Fate};
-use crate::client::activity::WaitingCall;
+use okapifs_client::activity::WaitingCall;
 
 /// The interval between checks. It allows several within the second that SIGKILL may take to work.
 const TICK: Duration = Duration::from_millis(150);

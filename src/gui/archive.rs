@@ -29,8 +29,8 @@ use super::failure::{Answer, Failure};
 use super::mounts::{SILENCE_TIMEOUT, Target};
 use super::params::Params;
 use super::tar::{self, Kind};
-use crate::env::system::beneath::{Dir, PathError};
-use crate::env::task;
+use okapifs_runtime::system::beneath::{Dir, PathError};
+use okapifs_runtime::task;
 
 /// How many finished downloads are remembered for [`outcome`].
 const OUTCOMES_MAX: usize = 64;

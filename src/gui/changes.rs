@@ -20,12 +20,12 @@ use super::failure::{Answer, Failure};
 use super::machine::Question;
 use super::mounts::Target;
 use super::params::{Params, decode};
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::system::beneath::{Dir, if_there};
-use crate::env::system::copy::give_to_owner_of;
-use crate::tools::restore::{self, Job, Mode, Report, Undo, Watcher, When};
-use crate::types::Ino;
-use crate::wire::admin::counted;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::admin::counted;
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_runtime::system::beneath::{Dir, if_there};
+use okapifs_runtime::system::copy::give_to_owner_of;
+use okapifs_tools::restore::{self, Job, Mode, Report, Undo, Watcher, When};
 
 /// The maximum number of paths in the response to a restore.
 const LINES_MAX: usize = 20;

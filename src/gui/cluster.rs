@@ -9,8 +9,8 @@ use super::failure::{Answer, Failure};
 use super::machine::Question;
 use super::params::Params;
 use super::traffic::STEP;
-use crate::tools::activity::top::grouping;
-use crate::types::ServerDuty;
+use okapifs_protocol::types::ServerDuty;
+use okapifs_tools::activity::top::grouping;
 
 pub(super) async fn status(app: Shared) -> Json<Value> {
     Json(app.status.get().await)

@@ -7,8 +7,8 @@ use rustix::io::Errno;
 use serde_json::{Value, json};
 use tokio::task::JoinError;
 
-use crate::env::system::beneath::PathError;
-use crate::tools::restore;
+use okapifs_runtime::system::beneath::PathError;
+use okapifs_tools::restore;
 
 pub(super) type Answer = Result<Json<Value>, Failure>;
 

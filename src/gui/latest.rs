@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::machine::{Question, ThisMachine};
-use crate::env::task;
+use okapifs_runtime::task;
 
 /// How long a page waits for a fresh reply before it gets the cached one.
 const FRESH_TIMEOUT: Duration = Duration::from_millis(150);

@@ -1,4 +1,4 @@
-//! The web UI, which shows files, their history and the cluster's health.
+//! The web UI, which shows files, their history and the cluster's health. Start reading at `serve`.
 //!
 //! Each process serves only the user who runs it, and the kernel checks its file accesses as it
 //! does for `cp`. So there are no accounts and no second permission system. The remaining task is
@@ -25,9 +25,9 @@ mod cluster;
 mod download;
 mod failure;
 mod latest;
-pub(crate) mod links;
+pub mod links;
 mod listing;
-pub(crate) mod machine;
+pub mod machine;
 mod mounts;
 mod params;
 mod peer;
@@ -38,4 +38,4 @@ mod tar;
 mod traffic;
 mod upload;
 
-pub(crate) use serve::Server;
+pub use serve::Server;

@@ -8,15 +8,15 @@ use anyhow::Context;
 use rustix::process::{geteuid, getuid};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::env::system::run_socket::{self, Question, Responder};
-use crate::host::config::node_dir::{GUI, NodeDir};
+use okapifs_config::node_dir::{GUI, NodeDir};
+use okapifs_runtime::system::run_socket::{self, Question, Responder};
 
 /// How long the process may take to start and to answer.
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the user whose browser will open a link. Under `sudo`, that user is not root.
-pub(crate) fn login_user() -> u32 {
+pub fn login_user() -> u32 {
     let user = |text: Option<String>| text?.trim().parse().ok().filter(|user| *user != u32::MAX);
     let logged_in = user(std::fs::read_to_string("/proc/self/loginuid").ok());
     // Containers have no login UID.
@@ -26,7 +26,7 @@ pub(crate) fn login_user() -> u32 {
 
 /// Serves links until the result is dropped. A request contains the UID of the user who will own
 /// the link.
-pub(crate) fn give(
+pub fn give(
     dir: &NodeDir,
     link_for: impl Fn(u32) -> String + Clone + Send + 'static,
 ) -> io::Result<Responder> {
@@ -44,7 +44,7 @@ pub(crate) fn give(
 }
 
 /// Requests a new link for the user who ran this command.
-pub(crate) async fn get(dir: &NodeDir) -> anyhow::Result<String> {
+pub async fn get(dir: &NodeDir) -> anyhow::Result<String> {
     let asking = async {
         loop {
             match ask(dir).await {

@@ -12,9 +12,9 @@ use super::failure::{Answer, Failure};
 use super::mounts::Target;
 use super::params::{Params, encode, readable};
 use super::sizes::{self, Measured};
-use crate::env::clock::timestamp;
-use crate::env::system::beneath::{Dir, PathError, if_there};
-use crate::tools::restore::{self, Snapshot, Version};
+use okapifs_runtime::clock::timestamp;
+use okapifs_runtime::system::beneath::{Dir, PathError, if_there};
+use okapifs_tools::restore::{self, Snapshot, Version};
 
 /// The number of entries per page. All names are read and sorted. When they are sorted by name,
 /// attributes are fetched for only this many, because each may need a query to the monitors.

@@ -10,23 +10,23 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::env::system::node;
-use crate::env::task;
-use crate::fuse;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{find, xattr};
-use crate::tools::activity::top::Top;
-use crate::tools::activity::who::Who;
-use crate::tools::admin::fleet::{Disks, Fleet};
-use crate::tools::admin::losses::LossReport;
-use crate::tools::admin::unequal::Unequal;
-use crate::tools::admin::volumes::Volume;
-use crate::tools::admin::{Admin, duties, machines, mirrors, summary, tables};
-use crate::tools::metrics::collect;
-use crate::tools::metrics::sample::samples;
-use crate::types::{Ino, ServerDuty, VolumeId};
-use crate::wire::activity::Grouping;
-use crate::wire::admin::Request;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{find, xattr};
+use okapifs_fuse as fuse;
+use okapifs_protocol::types::{Ino, ServerDuty, VolumeId};
+use okapifs_protocol::wire::activity::Grouping;
+use okapifs_protocol::wire::admin::Request;
+use okapifs_runtime::system::node;
+use okapifs_runtime::task;
+use okapifs_tools::activity::top::Top;
+use okapifs_tools::activity::who::Who;
+use okapifs_tools::admin::fleet::{Disks, Fleet};
+use okapifs_tools::admin::losses::LossReport;
+use okapifs_tools::admin::unequal::Unequal;
+use okapifs_tools::admin::volumes::Volume;
+use okapifs_tools::admin::{Admin, duties, machines, mirrors, summary, tables};
+use okapifs_tools::metrics::collect;
+use okapifs_tools::metrics::sample::samples;
 
 /// How long a connection to the monitors is reused. With this limit an idle UI holds no
 /// connections, and picks up new keys and addresses.
@@ -66,7 +66,7 @@ pub(crate) struct Moved {
     pub(crate) written: u64,
 }
 
-pub(crate) struct ThisMachine {
+pub struct ThisMachine {
     /// The client configuration directory, if this user may read one.
     keys: Option<PathBuf>,
     /// A path inside the mount that is listed first.
@@ -75,12 +75,12 @@ pub(crate) struct ThisMachine {
 }
 
 impl ThisMachine {
-    pub(crate) fn new(keys: Option<PathBuf>, chosen: Option<PathBuf>) -> Self {
+    pub fn new(keys: Option<PathBuf>, chosen: Option<PathBuf>) -> Self {
         Self { keys, chosen, admin: Mutex::default() }
     }
 
     /// Returns the node that the client configuration belongs to, if any.
-    pub(crate) fn node(&self) -> Option<NodeDir> {
+    pub fn node(&self) -> Option<NodeDir> {
         NodeDir::new(self.keys.as_ref()?.parent()?).ok().filter(NodeDir::has_agent)
     }
 
@@ -157,7 +157,7 @@ impl ThisMachine {
     }
 
     /// Returns the mountpoints, the most relevant first. It does not wait for any mount.
-    pub(crate) fn mounts(&self) -> Vec<PathBuf> {
+    pub fn mounts(&self) -> Vec<PathBuf> {
         let own = self.node().and_then(|node| node.mounts().ok()).unwrap_or_default();
         let mut mounts = fuse::mountpoints().unwrap_or_else(|error| {
             log::error!("cannot list the mounts: {error}; mount /proc");

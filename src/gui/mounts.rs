@@ -13,9 +13,9 @@ use tokio::sync::Semaphore;
 
 use super::failure::Failure;
 use super::machine::ThisMachine;
-use crate::env::system::beneath::{Dir, PathError};
-use crate::env::task;
-use crate::tools::restore::Place;
+use okapifs_runtime::system::beneath::{Dir, PathError};
+use okapifs_runtime::task;
+use okapifs_tools::restore::Place;
 
 const THREADS_MAX: usize = 16;
 /// How long a request waits for a free thread.

@@ -23,7 +23,7 @@ use super::params::encode;
 use super::peer::Peer;
 use super::sessions::secret;
 use super::{archive, assets, changes, cluster, download, listing, traffic, upload};
-use crate::env::clock::{Clock, SleeplessClock};
+use okapifs_runtime::clock::{Clock, SleeplessClock};
 
 /// The server takes the first free port in this range, or any port if all are in use.
 const PORTS: Range<u16> = 7080..7100;
@@ -44,14 +44,14 @@ const HEADERS: [(&str, &str); 6] = [
     ("cache-control", "no-store"),
 ];
 
-pub(crate) struct Server {
+pub struct Server {
     app: Arc<App>,
     listener: TcpListener,
     address: SocketAddr,
 }
 
 impl Server {
-    pub(crate) async fn bind(host: ThisMachine) -> io::Result<Self> {
+    pub async fn bind(host: ThisMachine) -> io::Result<Self> {
         let mut ports = PORTS;
         let listener = loop {
             let port = ports.next().unwrap_or(0);
@@ -67,13 +67,13 @@ impl Server {
         Ok(Self { app, address: listener.local_addr()?, listener })
     }
 
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Returns a function that creates a login link for a user. The code is in the URL's fragment,
     /// which browsers never send.
-    pub(crate) fn links(&self) -> impl Fn(u32) -> String + Clone + Send + use<> {
+    pub fn links(&self) -> impl Fn(u32) -> String + Clone + Send + use<> {
         let (app, address) = (Arc::clone(&self.app), self.address);
         move |owner| {
             let code = secret();
@@ -83,7 +83,7 @@ impl Server {
     }
 
     /// Serves for as long as it is polled.
-    pub(crate) async fn run(self) -> io::Result<()> {
+    pub async fn run(self) -> io::Result<()> {
         let service = routes(&self.app).into_make_service_with_connect_info::<Peer>();
         tokio::select! {
             ended = axum::serve(self.listener, service) => ended,

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::crypto::random;
+use okapifs_protocol::crypto::random;
 
 const LINK_LIFETIME: Duration = Duration::from_secs(10 * 60);
 /// The maximum number of links, and of sessions. Beyond it, the oldest are dropped.

@@ -16,8 +16,8 @@ use tokio::sync::Semaphore;
 
 use super::failure::{Answer, Failure};
 use super::mounts::{Mounts, THREAD_TIMEOUT, Target};
-use crate::tools::survey::usage::Usage;
-use crate::wire::survey::Total;
+use okapifs_protocol::wire::survey::Total;
+use okapifs_tools::survey::usage::Usage;
 
 /// How many of the mount threads may measure at the same time.
 const WALKS_MAX: usize = 2;

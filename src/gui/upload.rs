@@ -18,8 +18,8 @@ use super::app::Shared;
 use super::failure::{Answer, Failure};
 use super::mounts::{SILENCE_TIMEOUT, Target};
 use super::params::Params;
-use crate::env::system::beneath::{Dir, PathError, hidden_name, if_there};
-use crate::env::system::copy::{copy_rights, give_to_owner_of, overwrite};
+use okapifs_runtime::system::beneath::{Dir, PathError, hidden_name, if_there};
+use okapifs_runtime::system::copy::{copy_rights, give_to_owner_of, overwrite};
 
 pub(super) async fn file(app: Shared, params: Params, body: Body) -> Answer {
     let (may_replace, mut body) = (params.has("replace"), body.into_data_stream());

@@ -18,13 +18,13 @@ use tokio::sync::Notify;
 use super::namespace::backup::state_after;
 use super::namespace::query::{self, CountChanges, ShardCounts};
 use super::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError};
-use crate::env::task;
-use crate::types::{OpSeq, StripeId};
+use okapifs_protocol::types::{OpSeq, StripeId};
+use okapifs_runtime::task;
 
 /// How long counting waits after a failure before it starts again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-pub(crate) struct CountedStore {
+pub struct CountedStore {
     store: Arc<dyn Store>,
     tally: Mutex<Tally>,
     /// Notified when the counts were discarded.
@@ -32,9 +32,9 @@ pub(crate) struct CountedStore {
 }
 
 /// A snapshot, with its counts unless they are still being built.
-pub(crate) struct View {
-    pub(crate) state: Box<dyn Read + Send>,
-    pub(crate) counts: Option<Arc<ShardCounts>>,
+pub struct View {
+    pub state: Box<dyn Read + Send>,
+    pub counts: Option<Arc<ShardCounts>>,
 }
 
 #[derive(Default)]
@@ -58,7 +58,7 @@ impl CountedStore {
         Self { store, tally: Mutex::default(), discarded: Notify::new() }
     }
 
-    pub(crate) fn view(&self) -> Result<View, StoreError> {
+    pub fn view(&self) -> Result<View, StoreError> {
         let mut tally = self.tally.lock();
         let state = self.counted_snapshot(&mut tally)?;
         let counts = match &tally.stage {

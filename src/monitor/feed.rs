@@ -1,12 +1,12 @@
-//! The ring buffer of the [change feed](crate::wire::feed). This module is pure.
+//! The ring buffer of the [change feed](okapifs_protocol::wire::feed). This module is pure.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::types::{Ino, OpSeq};
-use crate::wire::feed::{Change, Cursor, Kind, Page};
-use crate::wire::path::Component;
-use crate::wire::{decode, encode_unbounded};
+use okapifs_protocol::types::{Ino, OpSeq};
+use okapifs_protocol::wire::feed::{Change, Cursor, Kind, Page};
+use okapifs_protocol::wire::path::Component;
+use okapifs_protocol::wire::{decode, encode_unbounded};
 
 const RING_BYTES: usize = 8 << 20;
 /// The memory that a change takes beside its encoded form.
@@ -126,8 +126,8 @@ impl Watched {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{SessionId, Timestamp};
-    use crate::wire::encode;
+    use okapifs_protocol::types::{SessionId, Timestamp};
+    use okapifs_protocol::wire::encode;
 
     const ALL: Watched = Watched { dir: Ino(1), subtree: None };
 

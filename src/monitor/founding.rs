@@ -10,9 +10,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::env::system::files::{SECRET, sync_dir, write_atomic};
-pub(crate) use crate::monitor::namespace::trust::{Founding, MemberKey};
-use crate::wire::{decode, encode};
+pub use crate::namespace::trust::{Founding, MemberKey};
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::system::files::{SECRET, sync_dir, write_atomic};
 
 /// First byte of the file (*format*).
 const VERSION: u8 = 1;
@@ -22,7 +22,7 @@ const VERSION: u8 = 1;
 /// # Errors
 ///
 /// When the file cannot be written. The message includes the path.
-pub(crate) fn leave(dir: &Path, founding: &Founding) -> io::Result<()> {
+pub fn leave(dir: &Path, founding: &Founding) -> io::Result<()> {
     let mut bytes = vec![VERSION];
     bytes.extend(encode(founding));
     write_atomic(&path(dir), &bytes, SECRET)

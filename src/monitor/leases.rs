@@ -23,11 +23,11 @@
 //! attach to another leader, so a new leader starts with an empty table, however many files there
 //! are.
 //!
-//! [`told_of`]: crate::wire::leases::told_of
+//! [`told_of`]: okapifs_protocol::wire::leases::told_of
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-use crate::types::{Ino, LeaseStamp, SessionId};
+use okapifs_protocol::types::{Ino, LeaseStamp, SessionId};
 
 /// The maximum number of leases per session. A client returns some long before it reaches this.
 const SESSION_MAX: usize = 1 << 18;
@@ -90,7 +90,7 @@ impl Leases {
 
     /// Grants a lease unconditionally, because `session` is creating the inode and already caches
     /// it.
-    pub fn grant_to_maker(&mut self, session: SessionId, ino: Ino) {
+    pub(crate) fn grant_to_maker(&mut self, session: SessionId, ino: Ino) {
         self.clock.0 += 1;
         self.sessions.entry(session).or_default().insert(ino, self.clock);
         self.holders.insert((ino, session));
@@ -104,7 +104,7 @@ impl Leases {
     }
 
     /// Lifts a change's fences, after the change was applied or abandoned.
-    pub fn unfence(&mut self, inos: &[Ino]) {
+    pub(crate) fn unfence(&mut self, inos: &[Ino]) {
         for ino in inos {
             if let Some(count) = self.fences.get_mut(ino) {
                 *count -= 1;
@@ -118,7 +118,7 @@ impl Leases {
     }
 
     /// Returns the leases on `inos` that sessions other than `author` hold.
-    pub fn held_by_others(&self, author: SessionId, inos: &[Ino]) -> Vec<(Ino, SessionId)> {
+    pub(crate) fn held_by_others(&self, author: SessionId, inos: &[Ino]) -> Vec<(Ino, SessionId)> {
         inos.iter().flat_map(|ino| self.others(author, *ino)).collect()
     }
 
@@ -137,13 +137,13 @@ impl Leases {
     }
 
     /// Returns true if a session other than `session` holds any lease.
-    pub fn have_others_any(&self, session: SessionId) -> bool {
+    pub(crate) fn have_others_any(&self, session: SessionId) -> bool {
         self.sessions.iter().any(|(other, leases)| *other != session && !leases.is_empty())
     }
 
     /// Removes a lease that `session` has returned, unless it was granted after `heard`, the latest
     /// stamp that the client had seen.
-    pub fn given_back(&mut self, session: SessionId, ino: Ino, heard: LeaseStamp) {
+    pub(crate) fn given_back(&mut self, session: SessionId, ino: Ino, heard: LeaseStamp) {
         if let Some(leases) = self.sessions.get_mut(&session)
             && leases.get(&ino).is_some_and(|given| *given <= heard)
         {

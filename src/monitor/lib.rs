@@ -1,17 +1,23 @@
 //! The monitor: the replicated metadata service that owns the namespace.
+//!
+//! Start reading at [`namespace`], the pure state machine. [`raft`] replicates its commands,
+//! [`store`] keeps its records, and `service` answers the requests.
 
 mod backup;
-pub(crate) mod counted;
+pub mod counted;
 mod feed;
-pub(crate) mod founding;
+pub mod founding;
 pub mod leases;
-pub(crate) mod metrics;
-pub(crate) mod migrations;
+pub mod metrics;
+pub mod migrations;
 pub mod namespace;
-pub(crate) mod raft;
+pub mod raft;
 mod service;
 pub mod store;
 
+#[cfg(any(test, feature = "testing"))]
+pub use service::run_with;
+pub use service::{Bootstrap, Config, Milestone, RunError, run};
+
 #[cfg(test)]
-pub(crate) use service::run_with;
-pub(crate) use service::{Bootstrap, Config, Milestone, RunError, run};
+okapifs_runtime::interpose_libc!();

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::env::metrics::{Counter, Durations, Page};
+use okapifs_runtime::metrics::{Counter, Durations, Page};
 
 /// How long a change took from its arrival here until it was applied.
 pub(super) static COMMITS: Durations = Durations::new();
@@ -15,10 +15,10 @@ pub(super) static RECORDS_READ: Counter = Counter::new();
 pub(super) static LEADS: AtomicBool = AtomicBool::new(false);
 
 /// The name of the metric that shows whether this monitor is the leader.
-pub(crate) const LEADER: &str = "leader";
+pub const LEADER: &str = "leader";
 
 /// Adds this monitor's metrics to `page`.
-pub(crate) fn page(page: &mut Page) {
+pub fn page(page: &mut Page) {
     page.gauges(
         LEADER,
         "1 if this monitor is the leader.",

@@ -11,7 +11,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, anyhow};
 
-use crate::host::text::print;
+use okapifs_text::print;
 
 /// The line that the background process prints once the mount works.
 pub(crate) const READY: &str = "ready";

@@ -14,7 +14,7 @@ use rustix::net::{
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 
-use crate::wire;
+use okapifs_protocol::wire;
 
 const SPACE: usize = rustix::cmsg_space!(ScmRights(6));
 

@@ -9,13 +9,13 @@ use anyhow::Context;
 use super::lifeline::State;
 use super::options::Options;
 use super::request::{Launch, Request};
-use crate::client::journal::Journal;
-use crate::client::{self, ConnectError, Fs, View};
-use crate::env::system::monitors::MonitorLinks;
-use crate::host::config::find::Cluster;
-use crate::host::config::{ClientFile, ConfigFile, edit};
-use crate::types::{Incarnation, Ino};
-use crate::wire::metadata::Refusal;
+use okapifs_client::journal::Journal;
+use okapifs_client::{self as client, ConnectError, Fs, View};
+use okapifs_config::find::Cluster;
+use okapifs_config::{ClientFile, ConfigFile, edit};
+use okapifs_protocol::types::{Incarnation, Ino};
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_runtime::net::monitors::MonitorLinks;
 
 /// Tells a successor the inode of the mounted directory. After a downgrade, it would refuse a new
 /// argument.

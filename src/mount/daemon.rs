@@ -18,19 +18,19 @@ use super::lifeline::{Descriptors, Partner};
 use super::request::{Launch, Request};
 use super::serving::{Ending, Serving};
 use super::successor::Predecessor;
-use crate::env::task;
-use crate::fuse;
-use crate::host::agent;
-use crate::host::agent::daemon::serving_runtime;
-use crate::host::config::node_dir::mount_unit;
-use crate::host::text::print;
+use okapifs_agent as agent;
+use okapifs_agent::daemon::serving_runtime;
+use okapifs_config::node_dir::mount_unit;
+use okapifs_fuse as fuse;
+use okapifs_runtime::task;
+use okapifs_text::print;
 
 /// The reply to `umount` from a daemon that has just handed the mount over.
 const UPGRADED: &str =
     "the mount was being upgraded: its new process may still be saving the latest writes";
 
 /// Starts the daemon, or is the daemon, as `request.launch` says.
-pub(crate) fn run(request: &Request<'_>) -> anyhow::Result<()> {
+pub fn run(request: &Request<'_>) -> anyhow::Result<()> {
     if matches!(request.launch, Launch::Detach | Launch::Foreground) {
         abort_if_stuck(&fuse::resolve(request.mountpoint)?)?;
     }
@@ -74,7 +74,7 @@ fn detach(request: &Request<'_>) -> anyhow::Result<()> {
     })
 }
 
-pub(crate) fn default_log(run_dir: &Path, at: &Path) -> PathBuf {
+pub fn default_log(run_dir: &Path, at: &Path) -> PathBuf {
     run_dir.join(format!("{}.log", mount_unit(at).name))
 }
 

@@ -36,9 +36,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
 use super::lender::Lender;
-use crate::client::Fs;
-use crate::env::system::run_socket::Responder;
-use crate::host::agent::processes::Running;
+use okapifs_agent::processes::Running;
+use okapifs_client::Fs;
+use okapifs_runtime::system::run_socket::Responder;
 
 /// How often the daemon reports progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ const PREFIX: &str = "okapifs-mount-";
 
 /// The reason for a request, which is sent as a single byte.
 #[derive(Clone, Copy)]
-pub(crate) enum Occasion {
+pub enum Occasion {
     Unmount = b'?' as isize,
     /// The machine is about to sleep.
     Suspend = b's' as isize,
@@ -165,11 +165,11 @@ async fn settle(fs: &Fs, stage: watch::Receiver<Stage>) -> String {
 }
 
 /// The unmounting command's side of the protocol.
-pub(crate) struct FlushWaiter(UnixStream);
+pub struct FlushWaiter(UnixStream);
 
 impl FlushWaiter {
     /// Connects to the daemon of the filesystem with this device number.
-    pub(crate) fn find(device: &str) -> io::Result<Self> {
+    pub fn find(device: &str) -> io::Result<Self> {
         let mut generations = generations(device)?.into_iter().rev();
         let newest = generations.find_map(|number| Self::connect(&name(device, number)).ok());
         newest.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))
@@ -183,13 +183,13 @@ impl FlushWaiter {
     }
 
     /// Connects to the daemons of all mounts in our network namespace, wherever they are mounted.
-    pub(crate) fn all() -> io::Result<Vec<Self>> {
+    pub fn all() -> io::Result<Vec<Self>> {
         // A daemon that has exited, or that belongs to another user, holds none of our data.
         Ok(names()?.iter().filter_map(|name| Self::connect(name).ok()).collect())
     }
 
     /// Waits until all written data is durable.
-    pub(crate) fn until_safe(mut self, occasion: Occasion) -> anyhow::Result<()> {
+    pub fn until_safe(mut self, occasion: Occasion) -> anyhow::Result<()> {
         let unheard = "the mount's process exited unexpectedly: the latest writes may be lost";
         self.0.write_all(&[occasion as u8]).context(unheard)?;
         let mut said = Vec::new();

@@ -28,11 +28,11 @@ use tokio::time::{sleep, timeout};
 
 use super::channel::Channel;
 use super::lifeline::{Descriptors, Pending};
-use crate::client::fs::{Frozen, Fs};
-use crate::client::journal::{Dump, Duty, Journal};
-use crate::env::{sometimes, task};
-use crate::fuse::{Adoption, Connection, LockWait, Mount, MountOptions, Paused, Terms};
-use crate::types::Ino;
+use okapifs_client::fs::{Frozen, Fs};
+use okapifs_client::journal::{Dump, Duty, Journal};
+use okapifs_fuse::{Adoption, Connection, LockWait, Mount, MountOptions, Paused, Terms};
+use okapifs_protocol::types::Ino;
+use okapifs_runtime::{sometimes, task};
 
 /// The version of the messages and of the journal's rows. A released daemon hands over only to this
 /// version, so it must stay: `docs/internals/formats.md` says how the journal can still grow.
@@ -171,7 +171,7 @@ pub(super) async fn adopt(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::formats::{Format, check_handover, formats};
+    use okapifs_protocol::wire::formats::{Format, check_handover, formats};
 
     #[test]
     fn formats_of_the_handover_are_those_of_the_release() {

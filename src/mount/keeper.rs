@@ -17,11 +17,11 @@ use anyhow::{Context, ensure};
 use super::background;
 use super::flush_status::is_daemon_stuck;
 use super::lifeline::{Descriptors, Partner, THIS_PROGRAM};
-use crate::client::fs::park;
-use crate::client::journal::{Duty, Journal};
-use crate::fuse;
-use crate::host::agent::backoff;
-use crate::host::agent::processes::{RenamedFiles, pass_birth_lock};
+use okapifs_agent::backoff;
+use okapifs_agent::processes::{RenamedFiles, pass_birth_lock};
+use okapifs_client::fs::park;
+use okapifs_client::journal::{Duty, Journal};
+use okapifs_fuse as fuse;
 
 /// The pause after a daemon could not be started, for example for lack of memory.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -30,16 +30,16 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The keeper's command line.
 #[derive(Clone, Debug)]
-pub(crate) struct Orders {
-    pub(crate) at: PathBuf,
+pub struct Orders {
+    pub at: PathBuf,
     /// The filesystem's `MAJOR:MINOR`.
-    pub(crate) device: String,
-    pub(crate) run_dir: PathBuf,
+    pub device: String,
+    pub run_dir: PathBuf,
     /// The run file by which an agent knows the daemon.
-    pub(crate) run_file: Option<PathBuf>,
-    pub(crate) remounts: bool,
+    pub run_file: Option<PathBuf>,
+    pub remounts: bool,
     /// The daemon's program and arguments. The first argument is `mount`.
-    pub(crate) mount: Vec<OsString>,
+    pub mount: Vec<OsString>,
 }
 
 impl Orders {
@@ -62,7 +62,7 @@ impl Orders {
 }
 
 /// The keeper's main function.
-pub(crate) fn run(orders: &Orders) -> anyhow::Result<()> {
+pub fn run(orders: &Orders) -> anyhow::Result<()> {
     // A service manager signals both processes, and the daemon needs its keeper to the end.
     on_sigterm(ignore as *const () as libc::sighandler_t);
     let (daemon, kit, pending) =
@@ -135,7 +135,7 @@ fn restart_while_possible(
 
 /// Aborts the connection of a mount whose daemon and keeper have both died, if a stuck thread keeps
 /// it open. Every access to that mount would hang.
-pub(crate) fn abort_if_stuck(at: &Path) -> anyhow::Result<()> {
+pub fn abort_if_stuck(at: &Path) -> anyhow::Result<()> {
     if !fuse::is_seen(at)? {
         return Ok(());
     }

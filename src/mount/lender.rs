@@ -21,11 +21,11 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use tokio::sync::oneshot;
 
-use crate::env::random::{Random, SystemRandom};
-use crate::env::system::lock::RunLock;
-use crate::host::agent::backoff::Backoff;
-use crate::host::agent::processes::in_own_session;
-use crate::host::config::{ConfigFile, ServerFile};
+use okapifs_agent::backoff::Backoff;
+use okapifs_agent::processes::in_own_session;
+use okapifs_config::{ConfigFile, ServerFile};
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::system::lock::RunLock;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a server may take to announce its shutdown and exit.
@@ -34,19 +34,19 @@ const END_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The directory of the server that a client lends, if it lends one.
 #[derive(Clone)]
-pub(crate) struct LentDir(PathBuf);
+pub struct LentDir(PathBuf);
 
 impl LentDir {
-    pub(crate) fn of(config_dir: &Path) -> Self {
+    pub fn of(config_dir: &Path) -> Self {
         Self(config_dir.join("lent"))
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.0
     }
 
     /// Returns the server's configuration, or `None` if no server should run.
-    pub(crate) fn file(&self) -> anyhow::Result<Option<ServerFile>> {
+    pub fn file(&self) -> anyhow::Result<Option<ServerFile>> {
         match self.0.join(ServerFile::NAME).exists() {
             true => Ok(Some(ServerFile::load(&self.0)?).filter(|file| !file.removed)),
             false => Ok(None),
@@ -54,7 +54,7 @@ impl LentDir {
     }
 
     /// Opens the file on which each mount that needs the server holds a shared lock.
-    pub(crate) fn wanted(&self) -> io::Result<File> {
+    pub fn wanted(&self) -> io::Result<File> {
         self.open("wanted")
     }
 
@@ -63,7 +63,7 @@ impl LentDir {
     }
 
     /// Waits for the server to exit. Returns false on a timeout.
-    pub(crate) async fn has_ended(&self) -> bool {
+    pub async fn has_ended(&self) -> bool {
         let ending = async {
             while self.is_running() {
                 tokio::time::sleep(END_INTERVAL).await;
@@ -85,13 +85,13 @@ enum Order {
 
 /// Keeps the lent server running, until its last clone is dropped.
 #[derive(Clone)]
-pub(crate) struct Lender {
+pub struct Lender {
     dir: LentDir,
     orders: mpsc::Sender<Order>,
 }
 
 impl Lender {
-    pub(crate) fn start(config_dir: &Path, program: PathBuf) -> anyhow::Result<Self> {
+    pub fn start(config_dir: &Path, program: PathBuf) -> anyhow::Result<Self> {
         let (orders, told) = mpsc::channel();
         let dir = LentDir::of(config_dir);
         let supervisor =

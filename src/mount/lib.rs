@@ -1,5 +1,5 @@
-//! The mount daemon: the process around a [`client`](crate::client) and its
-//! [`fuse`](crate::fuse) adapter.
+//! The mount daemon: the process around a [`client`](okapifs_client) and its
+//! [`fuse`](okapifs_fuse) adapter. Start reading at [`daemon`].
 //!
 //! | module | job |
 //! |---|---|
@@ -15,14 +15,14 @@
 mod background;
 mod channel;
 mod connect;
-pub(crate) mod daemon;
-pub(crate) mod flush_status;
+pub mod daemon;
+pub mod flush_status;
 mod handover;
-pub(crate) mod keeper;
-pub(crate) mod lender;
+pub mod keeper;
+pub mod lender;
 mod lifeline;
-pub(crate) mod names;
-pub(crate) mod options;
-pub(crate) mod request;
+pub mod names;
+pub mod options;
+pub mod request;
 mod serving;
 mod successor;

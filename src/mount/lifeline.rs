@@ -15,10 +15,10 @@ use rustix::net::sockopt::socket_peercred;
 
 use super::background::reap;
 use super::channel::{receive_byte, send_bytes};
-use crate::client::Fs;
-use crate::client::journal::Journal;
-use crate::fuse::Connection;
-use crate::host::agent::processes::{Running, in_own_session};
+use okapifs_agent::processes::{Running, in_own_session};
+use okapifs_client::Fs;
+use okapifs_client::journal::Journal;
+use okapifs_fuse::Connection;
 
 /// The running binary, even if the file at its path has been replaced.
 pub(super) const THIS_PROGRAM: &str = "/proc/self/exe";

@@ -9,14 +9,14 @@ use bincode::{Decode, Encode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::client::Fs;
-use crate::env::system::run_socket::{self, Responder};
-use crate::types::{ClusterId, Errno, Ino, VolumeId};
-use crate::wire::path::Component;
-use crate::wire::{decode, encode};
+use okapifs_client::Fs;
+use okapifs_protocol::types::{ClusterId, Errno, Ino, VolumeId};
+use okapifs_protocol::wire::path::Component;
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::system::run_socket::{self, Responder};
 
 #[derive(Encode, Decode)]
-pub(crate) enum Question {
+pub enum Question {
     Identity,
     EncryptName { key: VolumeId, dir: Ino, name: Vec<u8> },
     DecryptTarget { key: VolumeId, link: Ino, target: Vec<u8> },
@@ -24,33 +24,33 @@ pub(crate) enum Question {
 }
 
 #[derive(Encode, Decode)]
-pub(crate) enum Answer {
+pub enum Answer {
     Identity(Identity),
     Bytes(Vec<u8>),
     Path(Vec<Component>),
 }
 
 #[derive(Encode, Decode)]
-pub(crate) struct Identity {
-    pub(crate) cluster: ClusterId,
+pub struct Identity {
+    pub cluster: ClusterId,
     /// `MAJOR:MINOR`, as in the mount table.
-    pub(crate) device: String,
-    pub(crate) root: Ino,
+    pub device: String,
+    pub root: Ino,
 }
 
 /// The socket of a mount that may be running.
-pub(crate) struct Socket {
+pub struct Socket {
     run_dir: PathBuf,
     pid: u32,
 }
 
 impl Socket {
-    pub(crate) fn all_in(run_dir: &Path) -> impl Iterator<Item = Self> {
+    pub fn all_in(run_dir: &Path) -> impl Iterator<Item = Self> {
         let pids = run_socket::answering(run_dir, run_socket::Question::Names);
         pids.into_iter().map(|pid| Self { run_dir: run_dir.to_owned(), pid })
     }
 
-    pub(crate) async fn ask(&self, question: &Question) -> anyhow::Result<Answer> {
+    pub async fn ask(&self, question: &Question) -> anyhow::Result<Answer> {
         let mut stream =
             run_socket::connect(&self.run_dir, self.pid, run_socket::Question::Names).await?;
         stream.write_all(&encode(question)).await?;

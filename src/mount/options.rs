@@ -9,28 +9,28 @@ use anyhow::{anyhow, bail};
 
 use self::Enforcer::{Client, Kernel, Neither};
 use self::Syntax::{Checked, Flag, Prefix, Switch, Value};
-use crate::client::{Config, MemoryBudget, Snapdir, View};
-use crate::env::system::memory;
-use crate::fuse::MountFlags;
-use crate::host::config::find;
-use crate::host::text::{self, print, size};
-use crate::types::limits::NAME_MAX;
-use crate::wire::claims::Hold;
+use okapifs_client::{Config, MemoryBudget, Snapdir, View};
+use okapifs_config::find;
+use okapifs_fuse::MountFlags;
+use okapifs_protocol::types::limits::NAME_MAX;
+use okapifs_protocol::wire::claims::Hold;
+use okapifs_runtime::system::memory;
+use okapifs_text::{self as text, print, size};
 
 /// `HOST[:PORT][,HOST…]:/[SUBDIR]`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Source {
+pub struct Source {
     /// The source as it was written, which `findmnt -S` matches.
     pub(crate) text: String,
     /// `host:port` of monitors.
-    pub(crate) monitors: Vec<String>,
+    pub monitors: Vec<String>,
     /// The directory that becomes the root of the mount. It is relative to the filesystem's root,
     /// has no slash at either end, and is empty for the root itself.
-    pub(crate) subdir: Vec<u8>,
+    pub subdir: Vec<u8>,
 }
 
 impl Source {
-    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
+    pub fn parse(text: &str) -> anyhow::Result<Self> {
         let parts = text.split_once(":/");
         let monitors = parts.and_then(|(hosts, _)| find::addresses(hosts));
         // Two slashes would be a URL.
@@ -48,9 +48,9 @@ impl Source {
 
 /// The parsed `-o` lists.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Options {
+pub struct Options {
     /// The flags that every filesystem has.
-    pub(crate) flags: MountFlags,
+    pub flags: MountFlags,
     /// The mountpoint need not be empty.
     pub(crate) nonempty: bool,
     /// If the cluster is unreachable, retry in the background until it is back.
@@ -60,7 +60,7 @@ pub(crate) struct Options {
     /// Programs see inode numbers that fit into 32 bits.
     pub(crate) inode32: bool,
     /// The client settings that [`Self::configure`] does not set.
-    pub(crate) view: View,
+    pub view: View,
     /// `memory=`.
     memory: Option<MemoryBudget>,
     /// The client configuration directory.
@@ -75,7 +75,7 @@ pub(crate) struct Options {
 
 /// The only component that makes an option take effect on a running mount.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Enforcer {
+pub enum Enforcer {
     /// The daemon must not enforce such an option too, because it never learns of a `remount`.
     Kernel,
     /// The client, or its FUSE adapter.
@@ -85,7 +85,7 @@ pub(crate) enum Enforcer {
 
 /// How an option is written, and how it is stored in [`Options`].
 #[derive(Clone, Copy)]
-pub(crate) enum Syntax {
+pub enum Syntax {
     /// `NAME` or `NAME=SCOPE`, for one of the [`MountFlags`].
     Flag,
     /// `NAME`.
@@ -102,7 +102,7 @@ const IGNORED: Syntax = Switch(|_| ());
 const IGNORED_VALUE: Syntax = Value(|_, _| Ok(()));
 
 /// Every option that a mount accepts.
-pub(crate) const TABLE: &[(&str, Enforcer, Syntax)] = &[
+pub const TABLE: &[(&str, Enforcer, Syntax)] = &[
     ("ro", Kernel, Flag),
     ("rw", Kernel, Flag),
     ("nosuid", Kernel, Flag),
@@ -189,7 +189,7 @@ pub(crate) const TABLE: &[(&str, Enforcer, Syntax)] = &[
 const SCOPES: &[&str] = &["vfs", "fs", "recursive"];
 
 impl Options {
-    pub(crate) fn parse(lists: &[String], ignores_unknown: bool) -> anyhow::Result<Self> {
+    pub fn parse(lists: &[String], ignores_unknown: bool) -> anyhow::Result<Self> {
         let mut options = Self::default();
         for word in lists.iter().flat_map(|list| words(list)) {
             if !options.take(word)? && !ignores_unknown {
@@ -205,7 +205,7 @@ impl Options {
     }
 
     /// Returns `config` with the settings that follow from the options.
-    pub(crate) fn configure(&self, config: Config) -> Config {
+    pub fn configure(&self, config: Config) -> Config {
         Config {
             read_only: self.view.snapshot.is_some(),
             // Access times are the only changes that the client makes without the kernel.
@@ -216,12 +216,12 @@ impl Options {
     }
 
     /// Returns the budget of `memory=`, or else the one that suits this machine and cgroup.
-    pub(crate) fn memory(&self) -> MemoryBudget {
+    pub fn memory(&self) -> MemoryBudget {
         self.memory.unwrap_or_else(|| MemoryBudget::within(memory::available_bytes()))
     }
 
     /// Returns a sentence for each value that is valid, but probably does not do what was meant.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         let mut found = Vec::new();
         if let Snapdir::Named(name) = &self.view.snapdir
             && looks_like_a_switch(name)

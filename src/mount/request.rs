@@ -7,14 +7,14 @@ use anyhow::{Context, bail};
 
 use super::keeper::Orders;
 use super::options::{Options, Source, words};
-use crate::fuse;
-use crate::host::agent::daemon::Daemon;
-use crate::host::config::find::{self, Cluster, default_run_dir};
-use crate::host::config::node_dir::make_dir;
+use okapifs_agent::daemon::Daemon;
+use okapifs_config::find::{self, Cluster, default_run_dir};
+use okapifs_config::node_dir::make_dir;
+use okapifs_fuse as fuse;
 
 /// Why this process runs `okapifs mount`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Launch {
+pub enum Launch {
     /// A user or mount(8) started it. It starts the daemon, and exits once that is ready.
     Detach,
     /// It is the daemon, and a user or an agent waits for it to exit.
@@ -36,17 +36,17 @@ impl Launch {
     }
 }
 
-pub(crate) struct Request<'a> {
-    pub(crate) source: Source,
-    pub(crate) options: Options,
+pub struct Request<'a> {
+    pub source: Source,
+    pub options: Options,
     /// The `-o` lists as they were written, for the processes that this one starts.
-    pub(crate) option_lists: &'a [String],
-    pub(crate) sloppy: bool,
-    pub(crate) mountpoint: &'a Path,
+    pub option_lists: &'a [String],
+    pub sloppy: bool,
+    pub mountpoint: &'a Path,
     /// The value of `--cluster`.
-    pub(crate) cluster: Option<&'a str>,
-    pub(crate) launch: Launch,
-    pub(crate) daemon: &'a Daemon,
+    pub cluster: Option<&'a str>,
+    pub launch: Launch,
+    pub daemon: &'a Daemon,
 }
 
 impl Request<'_> {

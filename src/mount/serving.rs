@@ -19,13 +19,13 @@ use super::lifeline::{Descriptors, Lifeline, Partner};
 use super::request::{Launch, Request};
 use super::successor::{self, Predecessor};
 use super::{background, handover, names};
-use crate::client::Fs;
-use crate::client::journal::Duty;
-use crate::env::task;
-use crate::fuse;
-use crate::host::agent::daemon::asked_to_end;
-use crate::host::agent::processes::{Running, leave_session};
-use crate::host::text::print;
+use okapifs_agent::daemon::asked_to_end;
+use okapifs_agent::processes::{Running, leave_session};
+use okapifs_client::Fs;
+use okapifs_client::journal::Duty;
+use okapifs_fuse as fuse;
+use okapifs_runtime::task;
+use okapifs_text::print;
 
 /// How long programs with open files may delay the daemon's exit.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);

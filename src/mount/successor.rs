@@ -35,12 +35,12 @@ use super::background::{hear, reap};
 use super::channel::Channel;
 use super::connect::ROOT_VARIABLE;
 use super::handover::{self, Prepared};
-use crate::client::Fs;
-use crate::client::journal::Duty;
-use crate::env::{sometimes, task};
-use crate::fuse;
-use crate::host::agent::daemon::Daemon;
-use crate::host::agent::processes::{RenamedFiles, Running, in_own_session};
+use okapifs_agent::daemon::Daemon;
+use okapifs_agent::processes::{RenamedFiles, Running, in_own_session};
+use okapifs_client::Fs;
+use okapifs_client::journal::Duty;
+use okapifs_fuse as fuse;
+use okapifs_runtime::{sometimes, task};
 
 /// How long a successor may take to connect and to get the mount.
 const START_TIMEOUT: Duration = Duration::from_secs(60);

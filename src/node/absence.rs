@@ -8,11 +8,11 @@ use std::path::Path;
 use rustix::fs::{Advice, fadvise};
 
 use super::disks;
-use crate::host::agent::stages::{Role, Unit};
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{AgentFile, ConfigFile, MonitorFile, ServerFile, member_disk};
-use crate::wire::admin::listed;
-use crate::wire::metadata::Absence;
+use okapifs_agent::stages::{Role, Unit};
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{AgentFile, ConfigFile, MonitorFile, ServerFile, member_disk};
+use okapifs_protocol::wire::admin::listed;
+use okapifs_protocol::wire::metadata::Absence;
 
 /// Returns `None` if the unit's directory seems usable.
 pub(super) fn of(dir: &NodeDir, unit: &Unit) -> Option<Absence> {

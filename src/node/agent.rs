@@ -9,18 +9,18 @@ use tokio::sync::watch;
 use super::notify::Notifications;
 use super::ports::ANY_PORT;
 use super::{mirrors, systemd, units};
-use crate::env::task::JoinSet;
-use crate::host::agent::daemon::Daemon;
-use crate::host::agent::notify::Notifier;
-use crate::host::agent::plan::Policy;
-use crate::host::agent::{self, Config};
-use crate::host::config::address::refuse_wildcard;
-use crate::host::config::node_dir::{NodeDir, make_dir};
-use crate::host::config::{AgentFile, ConfigFile, MonitorFile, Warnings, find};
-use crate::tools::metrics::exporter;
+use okapifs_agent::daemon::Daemon;
+use okapifs_agent::notify::Notifier;
+use okapifs_agent::plan::Policy;
+use okapifs_agent::{self as agent, Config};
+use okapifs_config::address::refuse_wildcard;
+use okapifs_config::node_dir::{NodeDir, make_dir};
+use okapifs_config::{AgentFile, ConfigFile, MonitorFile, Warnings, find};
+use okapifs_runtime::task::JoinSet;
+use okapifs_tools::metrics::exporter;
 
 /// Runs the agent of `dir` until `shutdown` turns true. The processes that it started keep running.
-pub(crate) async fn serve(
+pub async fn serve(
     dir: &NodeDir,
     policy: Policy,
     run_file: PathBuf,
@@ -53,8 +53,8 @@ pub(crate) async fn serve(
         listen,
         credentials: find::credentials(&dir.agent())?,
         monitors: units::monitors(dir)?,
-        node: Box::new(dir.clone()),
-        site: Box::new(dir.clone()),
+        node: Box::new(units::Units(dir.clone())),
+        site: Box::new(units::Units(dir.clone())),
         alerts: Arc::clone(&notifications) as _,
         policy,
         notifier,

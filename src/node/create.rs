@@ -7,35 +7,35 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 
-use crate::crypto::seal::SealKey;
-use crate::crypto::{Authority, Identity, Role};
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::random::{Random, SystemRandom};
-use crate::env::system::credentials;
-use crate::env::system::files::{PUBLIC, SECRET, write_atomic};
-use crate::host::agent::stages::Role as UnitRole;
-use crate::host::config::node_dir::{AGENT, NodeDir, make_dir, server_name};
-use crate::host::config::{
+use okapifs_agent::stages::Role as UnitRole;
+use okapifs_config::node_dir::{AGENT, NodeDir, make_dir, server_name};
+use okapifs_config::{
     AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, ServerFile, find, turn,
 };
-use crate::host::text::file;
-use crate::monitor::founding::{self, Founding, MemberKey};
-use crate::types::{ClusterId, Timestamp, TokenGrant, TokenHash, Width};
-use crate::wire::registry::FIRST_MACHINE;
+use okapifs_monitor::founding::{self, Founding, MemberKey};
+use okapifs_protocol::crypto::seal::SealKey;
+use okapifs_protocol::crypto::{Authority, Identity, Role};
+use okapifs_protocol::types::{ClusterId, Timestamp, TokenGrant, TokenHash, Width};
+use okapifs_protocol::wire::registry::FIRST_MACHINE;
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_runtime::net::credentials;
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::system::files::{PUBLIC, SECRET, write_atomic};
+use okapifs_text::file;
 
 /// The name of the first monitor.
-pub(crate) const FIRST_MONITOR: &str = "monitor-1";
+pub const FIRST_MONITOR: &str = "monitor-1";
 
 /// A cluster under construction: it has an authority, its first monitor and a client configuration.
-pub(crate) struct Begun {
+pub struct Begun {
     cluster: ClusterFile,
-    pub(crate) authority: Authority,
+    pub authority: Authority,
     seal: SealKey,
 }
 
 /// Starts creating a cluster in an empty directory. The caller can add members, and must then call
 /// [`Begun::found`].
-pub(crate) fn begin(dir: &NodeDir, width: Width, listen: &str) -> anyhow::Result<Begun> {
+pub fn begin(dir: &NodeDir, width: Width, listen: &str) -> anyhow::Result<Begun> {
     make_dir(dir.root(), 0o755)?;
     refuse_unless_empty(dir.root())?;
     let id = ClusterId(SystemRandom.u128());
@@ -65,7 +65,7 @@ pub(crate) fn begin(dir: &NodeDir, width: Width, listen: &str) -> anyhow::Result
 impl Begun {
     /// Completes the cluster by writing the initial state for the first monitor: the members
     /// created so far, and optionally a token.
-    pub(crate) fn found(
+    pub fn found(
         self,
         dir: &NodeDir,
         token: Option<(TokenHash, TokenGrant, Timestamp)>,
@@ -95,7 +95,7 @@ impl Begun {
 
 /// Creates monitor directories until there are `count`. Each new monitor joins through an existing
 /// one.
-pub(crate) fn add_monitors(dir: &NodeDir, count: u32, listen: &str) -> anyhow::Result<()> {
+pub fn add_monitors(dir: &NodeDir, count: u32, listen: &str) -> anyhow::Result<()> {
     let there = dir.live_monitors()?;
     let missing = (count as usize).saturating_sub(there.len());
     let Some(asked) = there.first().map(|name| dir.of(name)).filter(|_| missing > 0) else {
@@ -118,7 +118,7 @@ pub(crate) fn add_monitors(dir: &NodeDir, count: u32, listen: &str) -> anyhow::R
 }
 
 /// Creates the agent's directory, unless it exists.
-pub(crate) fn add_agent(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
+pub fn add_agent(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
     if dir.has_agent() {
         return Ok(());
     }
@@ -130,7 +130,7 @@ pub(crate) fn add_agent(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
 /// Creates server directories until there are `count`. Names are never reused, because an old name
 /// belongs to other data. `domain` maps a server's name to its failure domain, and `listen` maps
 /// its number to its address.
-pub(crate) fn add_servers(
+pub fn add_servers(
     dir: &NodeDir,
     count: u32,
     domain: impl Fn(&str) -> String,
@@ -159,7 +159,7 @@ pub(super) fn save_authority(ca: &Path, authority: &Authority) -> anyhow::Result
 }
 
 /// Reads what [`save_authority`] wrote.
-pub(crate) fn read_authority(ca: &Path) -> anyhow::Result<Authority> {
+pub fn read_authority(ca: &Path) -> anyhow::Result<Authority> {
     Authority::from_pem(&file::read(&ca.join("ca.crt"))?, &file::read(&ca.join("ca.key"))?)
         .with_context(|| format!("{} holds no certificate authority", ca.display()))
 }
@@ -190,7 +190,7 @@ pub(super) fn issue(
     Ok(credentials::save(&home.join("tls"), authority.cert_pem(), &issued)?)
 }
 
-pub(crate) fn refuse_unless_empty(dir: &Path) -> anyhow::Result<()> {
+pub fn refuse_unless_empty(dir: &Path) -> anyhow::Result<()> {
     let mut entries =
         fs::read_dir(dir).with_context(|| format!("{} cannot be read", dir.display()))?;
     if dir.join(AGENT).join(AgentFile::NAME).exists() {

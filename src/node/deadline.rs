@@ -12,19 +12,19 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::env::system::proc;
-use crate::host::agent::processes::Running;
-use crate::host::agent::stages::{Role, Unit};
-use crate::host::config::node_dir::NodeDir;
-use crate::host::text::print;
-use crate::monitor::raft::spooled_bytes;
+use okapifs_agent::processes::Running;
+use okapifs_agent::stages::{Role, Unit};
+use okapifs_config::node_dir::NodeDir;
+use okapifs_monitor::raft::spooled_bytes;
+use okapifs_runtime::system::proc;
+use okapifs_text::print;
 
 /// How long the node may take to become ready.
-pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(45);
+pub const READY_TIMEOUT: Duration = Duration::from_secs(45);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time at which a node that is not ready counts as stuck.
-pub(crate) struct Deadline {
+pub struct Deadline {
     at: Cell<Instant>,
     /// Only a monitor's furthest stage counts, so that a start or a transfer that keeps failing
     /// cannot extend the deadline forever.
@@ -44,7 +44,7 @@ pub(super) enum Stage {
 }
 
 impl Deadline {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self { at: Cell::new(Instant::now() + READY_TIMEOUT), furthest: RefCell::default() }
     }
 
@@ -62,7 +62,7 @@ impl Deadline {
     }
 
     /// Observes the node's monitors, and shows the progress of those that are not ready.
-    pub(crate) async fn extend_while_monitors_load(&self, dir: &NodeDir) -> Infallible {
+    pub async fn extend_while_monitors_load(&self, dir: &NodeDir) -> Infallible {
         let mut progress: Option<print::Status> = None;
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;

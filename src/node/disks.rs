@@ -8,18 +8,19 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 
 use super::new_server;
-use crate::crypto::Credentials;
-use crate::env::system::files::remove_if_exists;
-use crate::env::system::lock::DirLock;
-use crate::env::system::{credentials, recovery};
-use crate::host::agent::stages::Role;
-use crate::host::config::node_dir::{self, NodeDir};
-use crate::host::config::{ConfigFile, ServerFile, find};
-use crate::types::SignedNotice;
-use crate::wire::trust::Enrolled;
+use okapifs_agent::stages::Role;
+use okapifs_config::node_dir::{self, NodeDir};
+use okapifs_config::{ConfigFile, ServerFile, find};
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::SignedNotice;
+use okapifs_protocol::wire::trust::Enrolled;
+use okapifs_runtime::net::credentials;
+use okapifs_runtime::net::recovery;
+use okapifs_runtime::system::files::remove_if_exists;
+use okapifs_runtime::system::lock::DirLock;
 
 /// A server's directory on a data disk.
-pub(crate) struct DiskServer {
+pub struct DiskServer {
     pub(crate) home: PathBuf,
     pub(crate) credentials: Credentials,
 }
@@ -112,7 +113,7 @@ impl DiskServer {
 }
 
 /// A member's new certificate, which is not saved yet.
-pub(crate) struct Readmitted {
+pub struct Readmitted {
     pub(super) enrolled: Enrolled,
     pub(super) notice: Option<SignedNotice>,
 }

@@ -14,15 +14,15 @@ use anyhow::bail;
 
 use super::listen::Target;
 use super::new_server;
-use crate::env::system::node;
-use crate::env::task;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{ConfigFile, ServerFile};
-use crate::tools::admin::Admin;
-use crate::tools::admin::agent_link::AgentLink;
-use crate::tools::admin::fleet::Fleet;
-use crate::types::ServerState;
-use crate::wire::admin::Status;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{ConfigFile, ServerFile};
+use okapifs_protocol::types::ServerState;
+use okapifs_protocol::wire::admin::Status;
+use okapifs_runtime::system::node;
+use okapifs_runtime::task;
+use okapifs_tools::admin::Admin;
+use okapifs_tools::admin::agent_link::AgentLink;
+use okapifs_tools::admin::fleet::Fleet;
 
 /// How often to check whether other machines have joined.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{major, minor};
 
-use crate::wire::servers::Drive;
+use okapifs_protocol::wire::servers::Drive;
 
 /// The length of the header of a SCSI page with vital product data.
 const VPD_HEADER_BYTES: usize = 4;

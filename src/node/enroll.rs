@@ -3,12 +3,12 @@
 
 use anyhow::Context;
 
-use crate::crypto::{Issued, NewKey};
-use crate::host::config::find;
-use crate::host::config::node_dir::NodeDir;
-use crate::tools::admin::agent_link::AgentLink;
-use crate::tools::admin::{Admin, block_on};
-use crate::wire::trust::{Enroll, Enrolled, Enrolling};
+use okapifs_config::find;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_protocol::crypto::{Issued, NewKey};
+use okapifs_protocol::wire::trust::{Enroll, Enrolled, Enrolling};
+use okapifs_tools::admin::agent_link::AgentLink;
+use okapifs_tools::admin::{Admin, block_on};
 
 /// Enrolls a member with the monitors, and calls `write` to create its directory. Returns the
 /// member's name, which may be the requested name with a number appended, and whether a running

@@ -8,12 +8,12 @@ use anyhow::ensure;
 use rustix::fs::{major, minor};
 
 use super::new_server::{self, Kind};
-use crate::host::config::node_dir::NodeDir;
-use crate::host::text::print;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_text::print;
 
 /// Fails if the disk, or else the node directory's, has a fast server already. It may have a main
 /// server, which is then drained.
-pub(crate) fn refuse_second(dir: &NodeDir, disk: Option<&Path>) -> anyhow::Result<()> {
+pub fn refuse_second(dir: &NodeDir, disk: Option<&Path>) -> anyhow::Result<()> {
     let disk = disk.unwrap_or(dir.root());
     let wanted = fs::metadata(disk).map_err(|error| new_server::unreadable(disk, error))?.dev();
     // After `okapifs up`, one machine behaves like several.
@@ -30,7 +30,7 @@ pub(crate) fn refuse_second(dir: &NodeDir, disk: Option<&Path>) -> anyhow::Resul
 }
 
 /// Warns if a new fast server shares its filesystem with the node directory.
-pub(crate) fn warn_of_boot_disk(dir: &NodeDir, name: &str) {
+pub fn warn_of_boot_disk(dir: &NodeDir, name: &str) {
     if device(&dir.of(name)) == device(dir.root()) {
         print::note(format_args!(
             "the disk of {} now holds data: if more such disks are lost than there are parity shards, files of any age are lost too, even in protected snapshots. Run `okapifs server drain {name}` before you reinstall this machine",
@@ -41,7 +41,7 @@ pub(crate) fn warn_of_boot_disk(dir: &NodeDir, name: &str) {
 
 /// Prints a suggestion if all data disks rotate, and the node directory's disk does not. It is only
 /// a guess, because virtual disks claim to rotate.
-pub(crate) fn suggest(dir: &NodeDir) {
+pub fn suggest(dir: &NodeDir) {
     // A user who cannot read the node's directory gets no suggestion.
     let [main, fast] =
         [Kind::Main, Kind::Fast].map(|kind| new_server::there_of(dir, kind).unwrap_or_default());

@@ -12,19 +12,19 @@ use anyhow::{Context, bail};
 use super::new_server::Kind;
 use super::rejoin::Disks;
 use super::{fast_server, moved_disks, new_monitor, new_server};
-use crate::crypto::{Invited, Issued, NewKey, Token};
-use crate::env::system::credentials;
-use crate::env::system::rpc::{ConnectError, Connection};
-use crate::host::config::address::NodeAddress;
-use crate::host::config::node_dir::{NodeDir, make_dir};
-use crate::host::config::{AgentFile, ClientFile, ConfigFile, ServerFile};
-use crate::host::text::print;
-use crate::tools::admin::fleet::Fleet;
-use crate::tools::admin::{Admin, block_on, unexpected};
-use crate::types::TokenRole;
-use crate::wire;
-use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::trust::{Enrolled, Join, Joined, monitor_name, server_name};
+use okapifs_config::address::NodeAddress;
+use okapifs_config::node_dir::{NodeDir, make_dir};
+use okapifs_config::{AgentFile, ClientFile, ConfigFile, ServerFile};
+use okapifs_protocol::crypto::{Invited, Issued, NewKey, Token};
+use okapifs_protocol::types::TokenRole;
+use okapifs_protocol::wire;
+use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
+use okapifs_protocol::wire::trust::{Enrolled, Join, Joined, monitor_name, server_name};
+use okapifs_runtime::net::credentials;
+use okapifs_runtime::net::rpc::{ConnectError, Connection};
+use okapifs_text::print;
+use okapifs_tools::admin::fleet::Fleet;
+use okapifs_tools::admin::{Admin, block_on, unexpected};
 
 /// The timeout for connecting to the monitor.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of attempts, a second apart, while the cluster is starting or has no leader.
 const ATTEMPTS_MAX: usize = 10;
 
-pub(crate) fn new_keys(role: TokenRole, monitor: bool) -> anyhow::Result<Vec<NewKey>> {
+pub fn new_keys(role: TokenRole, monitor: bool) -> anyhow::Result<Vec<NewKey>> {
     let count = match role {
         TokenRole::Node => 3 + usize::from(monitor),
         TokenRole::Client => 1,
@@ -42,7 +42,7 @@ pub(crate) fn new_keys(role: TokenRole, monitor: bool) -> anyhow::Result<Vec<New
 }
 
 /// Redeems the token.
-pub(crate) async fn ask(
+pub async fn ask(
     monitor: &str,
     token: &Token,
     name: String,
@@ -86,7 +86,7 @@ pub(super) async fn call(
 }
 
 /// Connects to a monitor of the token's cluster as a guest. This does not use the token up.
-pub(crate) async fn connect(monitor: &str, token: &Token) -> anyhow::Result<Connection> {
+pub async fn connect(monitor: &str, token: &Token) -> anyhow::Result<Connection> {
     let invited = Invited::by(token.authority);
     let mut attempts = 1..ATTEMPTS_MAX;
     loop {
@@ -104,7 +104,7 @@ pub(crate) async fn connect(monitor: &str, token: &Token) -> anyhow::Result<Conn
 }
 
 /// Adds a fast server in the node directory.
-pub(crate) fn add_fast(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
+pub fn add_fast(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
     let (name, _) = new_server::add(dir, None, Some(listen), Kind::Fast).with_context(|| {
         format!(
             "this machine has joined, but has no fast server; next: okapifs server add --fast {}",
@@ -123,7 +123,7 @@ fn is_complete(joined: &Joined, asked: usize) -> bool {
 }
 
 /// Adds a server for each of these disks. The first gets the address of server number `first`.
-pub(crate) fn add_disks(
+pub fn add_disks(
     dir: &NodeDir,
     disks: &[PathBuf],
     (address, first): (&NodeAddress, u32),
@@ -150,7 +150,7 @@ pub(crate) fn add_disks(
 
 /// Creates a node's directory with an agent, a client, and a monitor if a certificate was issued
 /// for one. It gets the returning servers, or else a new one, on the first disk if there is one.
-pub(crate) fn write_node(
+pub fn write_node(
     dir: &NodeDir,
     joined: &Joined,
     keys: &[NewKey],
@@ -219,12 +219,7 @@ fn issued(joined: &Joined, number: usize, keys: &[NewKey]) -> Issued {
     Issued { cert_pem: joined.certificates[number].clone(), key_pem: keys[number].key_pem() }
 }
 
-pub(crate) fn save(
-    home: &Path,
-    joined: &Joined,
-    number: usize,
-    keys: &[NewKey],
-) -> anyhow::Result<()> {
+pub fn save(home: &Path, joined: &Joined, number: usize, keys: &[NewKey]) -> anyhow::Result<()> {
     make_dir(&home.join("tls"), 0o700)?;
     let issued = issued(joined, number, keys);
     Ok(credentials::save(&home.join("tls"), &joined.authority, &issued)?)
@@ -242,7 +237,7 @@ fn domain(dir: &NodeDir, name: &str) -> String {
     }
 }
 
-pub(crate) fn say_what_runs(joined: &Joined, address: &NodeAddress, disks: &Disks) {
+pub fn say_what_runs(joined: &Joined, address: &NodeAddress, disks: &Disks) {
     let Joined { cluster, name, .. } = joined;
     print::line(format_args!("joined cluster {cluster} as {name}"));
     for ((server, _), number) in disks.returning.iter().zip(1..) {

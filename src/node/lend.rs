@@ -7,20 +7,21 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 
 use super::new_server;
-use crate::crypto::{Issued, NewKey};
-use crate::env::system::beneath::{Dir, by_descriptor};
-use crate::env::system::{ReservedPort, credentials};
-use crate::host::config::find::{self, Cluster};
-use crate::host::config::node_dir::make_dir;
-use crate::host::config::{ConfigFile, ServerFile};
-use crate::host::text::print;
-use crate::node::mount::lender::{Lender, LentDir};
-use crate::tools::admin::forecast::{Forecast, Work};
-use crate::tools::admin::{Admin, payload};
-use crate::types::{ServerChanges, ServerDuty};
-use crate::wire::admin::counted;
-use crate::wire::lending::Lending;
-use crate::wire::metadata::{Request, Response};
+use okapifs_config::find::{self, Cluster};
+use okapifs_config::node_dir::make_dir;
+use okapifs_config::{ConfigFile, ServerFile};
+use okapifs_mount::lender::{Lender, LentDir};
+use okapifs_protocol::crypto::{Issued, NewKey};
+use okapifs_protocol::types::{ServerChanges, ServerDuty};
+use okapifs_protocol::wire::admin::counted;
+use okapifs_protocol::wire::lending::Lending;
+use okapifs_protocol::wire::metadata::{Request, Response};
+use okapifs_runtime::net::credentials;
+use okapifs_runtime::system::ReservedPort;
+use okapifs_runtime::system::beneath::{Dir, by_descriptor};
+use okapifs_text::print;
+use okapifs_tools::admin::forecast::{Forecast, Work};
+use okapifs_tools::admin::{Admin, payload};
 
 const DEFAULT_DIR: &str = "/var/lib/okapifs-lent";
 /// The last of the ports that the manual tells users to open.
@@ -31,7 +32,7 @@ const STALLED: u32 = 15;
 
 /// Creates a lent server. The configuration is written last, so an incomplete server is never
 /// started.
-pub(crate) async fn create(
+pub async fn create(
     cluster: &Cluster,
     dir: &LentDir,
     disk: Option<&Path>,
@@ -68,13 +69,13 @@ pub(crate) async fn create(
 }
 
 /// Connects to the monitors with the server's certificate, which can act only for that server.
-pub(crate) async fn as_server(cluster: &Cluster, dir: &LentDir) -> anyhow::Result<Admin> {
+pub async fn as_server(cluster: &Cluster, dir: &LentDir) -> anyhow::Result<Admin> {
     let (credentials, config_dir) = (find::credentials(dir.path())?, dir.path().to_owned());
     Admin::connect(&Cluster { monitors: cluster.monitors.clone(), credentials, config_dir }).await
 }
 
 /// Drains the server, and returns once the cluster has removed it.
-pub(crate) async fn drain(cluster: &Cluster, dir: &LentDir) -> anyhow::Result<()> {
+pub async fn drain(cluster: &Cluster, dir: &LentDir) -> anyhow::Result<()> {
     let _running = Lender::start(
         &cluster.config_dir,
         std::env::current_exe().context("/proc is not mounted")?,
@@ -102,7 +103,7 @@ pub(crate) async fn drain(cluster: &Cluster, dir: &LentDir) -> anyhow::Result<()
 }
 
 /// Deletes the files of a server that the cluster has removed, or that never ran.
-pub(crate) async fn take_away(dir: &LentDir) -> anyhow::Result<()> {
+pub async fn take_away(dir: &LentDir) -> anyhow::Result<()> {
     let Ok(there) = dir.path().canonicalize() else { return Ok(()) };
     let failed = || format!("{} cannot be removed: remove it by hand", there.display());
     // The directory may be in a user's home, so the checks and the removal use one descriptor.

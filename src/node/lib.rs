@@ -1,4 +1,4 @@
-//! Provisions a node, and starts and stops its processes.
+//! Provisions a node, and starts and stops its processes. Start reading at [`create`].
 //!
 //! | modules | job |
 //! |---|---|
@@ -11,43 +11,41 @@
 //! | `absence`, `drive` | tell a dead disk from a missing one, and read its serial number |
 //! | `notify` | run a program when the cluster's health changes |
 //! | [`mirrors`] | follow the schedule of mirrors |
-//! | [`mount`] | the mount daemon, its keeper, and its replacement during an upgrade |
 //! | `run_*` | run one process from its configuration file |
 //! | [`readiness`], [`deadline`], [`upgrade`], [`stop`], [`shutdown`] | wait for, restart and stop the node's processes |
 
 mod absence;
-pub(crate) mod agent;
-pub(crate) mod create;
-pub(crate) mod deadline;
+pub mod agent;
+pub mod create;
+pub mod deadline;
 pub(crate) mod disks;
 mod domains;
 mod drive;
 mod enroll;
-pub(crate) mod fast_server;
-pub(crate) mod join;
-pub(crate) mod lend;
-pub(crate) mod listen;
-pub(crate) mod listen_checks;
-pub(crate) mod locked_volume;
-pub(crate) mod mirrors;
-pub(crate) mod mount;
-pub(crate) mod moved_disks;
-pub(crate) mod new_monitor;
-pub(crate) mod new_server;
+pub mod fast_server;
+pub mod join;
+pub mod lend;
+pub mod listen;
+pub mod listen_checks;
+pub mod locked_volume;
+pub mod mirrors;
+pub mod moved_disks;
+pub mod new_monitor;
+pub mod new_server;
 mod notify;
-pub(crate) mod old_cluster;
+pub mod old_cluster;
 mod pool;
 mod ports;
-pub(crate) mod prepare;
-pub(crate) mod readiness;
-pub(crate) mod recover;
-pub(crate) mod rejoin;
-pub(crate) mod run_janitor;
-pub(crate) mod run_lent_server;
-pub(crate) mod run_monitor;
-pub(crate) mod run_server;
-pub(crate) mod shutdown;
-pub(crate) mod stop;
-pub(crate) mod systemd;
-pub(crate) mod units;
-pub(crate) mod upgrade;
+pub mod prepare;
+pub mod readiness;
+pub mod recover;
+pub mod rejoin;
+pub mod run_janitor;
+pub mod run_lent_server;
+pub mod run_monitor;
+pub mod run_server;
+pub mod shutdown;
+pub mod stop;
+pub mod systemd;
+pub mod units;
+pub mod upgrade;

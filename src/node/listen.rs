@@ -13,18 +13,18 @@ use anyhow::{Context, ensure};
 
 use super::listen_checks::{self, IfUnavailable};
 use super::stop;
-use crate::host::config::address::NodeAddress;
-use crate::host::config::node_dir::{AGENT, NodeDir};
-use crate::host::config::reachability::{refuse_loopback, require_free_port};
-use crate::host::config::{AgentFile, ConfigFile, MonitorFile, ServerFile};
-use crate::host::text::print;
-use crate::wire::machines::host;
+use okapifs_config::address::NodeAddress;
+use okapifs_config::node_dir::{AGENT, NodeDir};
+use okapifs_config::reachability::{refuse_loopback, require_free_port};
+use okapifs_config::{AgentFile, ConfigFile, MonitorFile, ServerFile};
+use okapifs_protocol::wire::machines::host;
+use okapifs_text::print;
 
 /// An upper bound on the number of a node's members.
 const PORTS_MAX: u32 = 1100;
 
 /// The address at which a node should listen.
-pub(crate) struct Target {
+pub struct Target {
     address: NodeAddress,
     /// True if the user has just requested this address, so all members move to it. Otherwise only
     /// the members that other machines cannot reach are moved.
@@ -33,7 +33,7 @@ pub(crate) struct Target {
 
 /// The kind of agent that was stopped in order to change the addresses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Stopped {
+pub enum Stopped {
     Nothing,
     Agent,
     /// An agent that systemd runs.
@@ -48,7 +48,7 @@ struct Move {
 
 impl Target {
     /// Parses the requested address, and checks that other machines can reach this machine there.
-    pub(crate) fn asked(text: &str) -> anyhow::Result<Self> {
+    pub fn asked(text: &str) -> anyhow::Result<Self> {
         let address = listen_checks::node(text, IfUnavailable::Refuse)?;
         refuse_loopback(&address.monitor())?;
         ensure!(!address.monitor().ends_with(":0"), "other machines need fixed ports: omit :0");
@@ -164,7 +164,7 @@ mod tests {
     use super::super::create;
     use super::super::ports::ANY_PORT;
     use super::*;
-    use crate::types::Width;
+    use okapifs_protocol::types::Width;
 
     fn cluster(root: &std::path::Path) -> NodeDir {
         let dir = NodeDir::new(&root.join("c")).expect("a path");

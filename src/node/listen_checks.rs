@@ -1,17 +1,17 @@
 //! Checks `--listen` before a token is used or a member is created.
 
-use crate::host::config::address::NodeAddress;
-use crate::host::config::node_dir::{AGENT, NodeDir};
-use crate::host::config::reachability::{
+use okapifs_config::address::NodeAddress;
+use okapifs_config::node_dir::{AGENT, NodeDir};
+use okapifs_config::reachability::{
     require_free_port, require_host_and_port, require_one_host, require_own_host,
     require_reachable_by,
 };
-use crate::host::config::{ClientFile, ConfigFile};
-use crate::host::text::print;
+use okapifs_config::{ClientFile, ConfigFile};
+use okapifs_text::print;
 
 /// Decides how a command treats an address at which this machine cannot listen now.
 #[derive(Clone, Copy)]
-pub(crate) enum IfUnavailable {
+pub enum IfUnavailable {
     Refuse,
     /// The directory may be meant for a later start, or for another machine.
     Warn,
@@ -28,7 +28,7 @@ impl IfUnavailable {
 }
 
 /// Reads a node's `HOST[:PORT]`, and checks the host.
-pub(crate) fn node(text: &str, policy: IfUnavailable) -> anyhow::Result<NodeAddress> {
+pub fn node(text: &str, policy: IfUnavailable) -> anyhow::Result<NodeAddress> {
     let address = NodeAddress::parse(text)?;
     require_one_host(&address.monitor())?;
     policy.apply(require_own_host(&address.monitor()))?;
@@ -36,7 +36,7 @@ pub(crate) fn node(text: &str, policy: IfUnavailable) -> anyhow::Result<NodeAddr
 }
 
 /// Checks that the ports of a new node are free.
-pub(crate) fn ports(
+pub fn ports(
     address: &NodeAddress,
     servers: u32,
     has_monitor: bool,
@@ -49,7 +49,7 @@ pub(crate) fn ports(
 }
 
 /// Checks the `HOST:PORT` of one more server or monitor of a node.
-pub(crate) fn member(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
+pub fn member(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
     require_host_and_port(listen)?;
     require_one_host(listen)?;
     require_reachable_by(listen, &ClientFile::in_force(&dir.client(), &[])?.0.monitors)?;

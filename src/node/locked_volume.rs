@@ -2,15 +2,15 @@
 
 use anyhow::Context;
 
-use crate::client::{self, Fs};
-use crate::host::config::find::{self, Cluster};
-use crate::host::config::node_dir::make_dir;
-use crate::host::text::print;
-use crate::types::{Errno, VolumeId};
+use okapifs_client::{self as client, Fs};
+use okapifs_config::find::{self, Cluster};
+use okapifs_config::node_dir::make_dir;
+use okapifs_protocol::types::{Errno, VolumeId};
+use okapifs_text::print;
 
 /// Removes all files of an encrypted volume if its key is missing. Returns false, and changes
 /// nothing, if the monitors have the key.
-pub(crate) async fn empty(cluster: &Cluster, volume: VolumeId) -> anyhow::Result<bool> {
+pub async fn empty(cluster: &Cluster, volume: VolumeId) -> anyhow::Result<bool> {
     let run_dir = find::default_run_dir();
     make_dir(&run_dir, 0o755)?;
     let config = client::Config {

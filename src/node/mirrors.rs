@@ -16,12 +16,12 @@ use anyhow::Context;
 use tokio::sync::watch;
 
 use super::units;
-use crate::env::system::files::SECRET;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{ConfigFile, MirrorEntry, MirrorsFile, find};
-use crate::host::text::path::quoted;
-use crate::tools::admin::Admin;
-use crate::tools::mirror;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{ConfigFile, MirrorEntry, MirrorsFile, find};
+use okapifs_runtime::system::files::SECRET;
+use okapifs_text::path::quoted;
+use okapifs_tools::admin::Admin;
+use okapifs_tools::mirror;
 
 /// How often the schedule is read.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ pub(super) type Troubles = BTreeMap<String, String>;
 
 /// Takes the mirrors with these destinations off the schedule, and adds one if it is given. Returns
 /// true if it has removed any.
-pub(crate) fn reschedule(
+pub fn reschedule(
     node: &NodeDir,
     is_removed: impl Fn(&Path) -> bool,
     added: Option<&MirrorEntry>,

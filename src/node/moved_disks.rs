@@ -9,21 +9,21 @@ use anyhow::{bail, ensure};
 
 use super::disks::{self, DiskServer, Readmitted};
 use super::{new_server, ports};
-use crate::host::agent::stages::Role;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{AgentFile, ConfigFile, ServerFile, find};
-use crate::host::text::print;
-use crate::tools::admin::agent_link::AgentLink;
-use crate::tools::admin::fleet::Fleet;
-use crate::tools::admin::forecast::{Forecast, Work};
-use crate::tools::admin::{self, Admin, unexpected};
-use crate::types::ServerDuty;
-use crate::wire::admin::ServerStatus;
-use crate::wire::machines::host;
-use crate::wire::metadata::{Refusal, Request, Response};
+use okapifs_agent::stages::Role;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{AgentFile, ConfigFile, ServerFile, find};
+use okapifs_protocol::types::ServerDuty;
+use okapifs_protocol::wire::admin::ServerStatus;
+use okapifs_protocol::wire::machines::host;
+use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
+use okapifs_text::print;
+use okapifs_tools::admin::agent_link::AgentLink;
+use okapifs_tools::admin::fleet::Fleet;
+use okapifs_tools::admin::forecast::{Forecast, Work};
+use okapifs_tools::admin::{self, Admin, unexpected};
 
 /// Moves the servers on `disk` into the node. Returns false if the disk has none to move.
-pub(crate) fn take_in(dir: &NodeDir, disk: &Path, listen: Option<&str>) -> anyhow::Result<bool> {
+pub fn take_in(dir: &NodeDir, disk: &Path, listen: Option<&str>) -> anyhow::Result<bool> {
     let cluster = find::configured(&dir.client())?;
     let mut found = disks::servers_on(disk)?;
     let agent = AgentFile::load(&dir.agent())?.listen;

@@ -4,16 +4,16 @@ use anyhow::bail;
 
 use super::enroll::enroll;
 use super::ports;
-use crate::crypto::Issued;
-use crate::env::system::credentials;
-use crate::host::agent::stages::Role;
-use crate::host::config::node_dir::{NodeDir, make_dir};
-use crate::host::config::{AgentFile, ConfigFile, MonitorFile, find};
-use crate::wire::trust::{Enrolled, Enrolling, monitor_name};
+use okapifs_agent::stages::Role;
+use okapifs_config::node_dir::{NodeDir, make_dir};
+use okapifs_config::{AgentFile, ConfigFile, MonitorFile, find};
+use okapifs_protocol::crypto::Issued;
+use okapifs_protocol::wire::trust::{Enrolled, Enrolling, monitor_name};
+use okapifs_runtime::net::credentials;
 
 /// Enrolls a new monitor and creates its directory. Returns its name, and whether a running agent
 /// starts it.
-pub(crate) fn add(dir: &NodeDir, listen: Option<&str>) -> anyhow::Result<(String, bool)> {
+pub fn add(dir: &NodeDir, listen: Option<&str>) -> anyhow::Result<(String, bool)> {
     // The port stays reserved until the agent has been notified.
     let port;
     let listen = match listen {

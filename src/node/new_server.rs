@@ -14,18 +14,19 @@ use parking_lot::Mutex;
 use super::enroll::enroll;
 use super::pool::Pool;
 use super::ports;
-use crate::crypto::Issued;
-use crate::env::system::{credentials, node};
-use crate::host::agent::stages::Role;
-use crate::host::config::node_dir::{NodeDir, make_dir};
-use crate::host::config::{ConfigFile, ServerFile, find, member_disk};
-use crate::host::text::print;
-use crate::server::Sharers;
-use crate::tools::admin;
-use crate::tools::admin::fleet::Fleet;
-use crate::tools::admin::forecast::{Forecast, Work};
-use crate::wire::registry::FIRST_MACHINE;
-use crate::wire::trust::{Enrolled, Enrolling, server_name};
+use okapifs_agent::stages::Role;
+use okapifs_config::node_dir::{NodeDir, make_dir};
+use okapifs_config::{ConfigFile, ServerFile, find, member_disk};
+use okapifs_protocol::crypto::Issued;
+use okapifs_protocol::wire::registry::FIRST_MACHINE;
+use okapifs_protocol::wire::trust::{Enrolled, Enrolling, server_name};
+use okapifs_runtime::net::credentials;
+use okapifs_runtime::system::node;
+use okapifs_server::Sharers;
+use okapifs_text::print;
+use okapifs_tools::admin;
+use okapifs_tools::admin::fleet::Fleet;
+use okapifs_tools::admin::forecast::{Forecast, Work};
 
 /// How long a count of [`sharers`] is reused, for each server of the node. Every server counts all
 /// the others, so the cost would otherwise grow with the square of their number.
@@ -35,14 +36,14 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     Main,
     Fast,
 }
 
 /// Enrolls a new server and creates its directory, on `disk` if given. Returns its name, and
 /// whether a running agent starts it.
-pub(crate) fn add(
+pub fn add(
     dir: &NodeDir,
     disk: Option<&Path>,
     listen: Option<&str>,
@@ -69,7 +70,7 @@ pub(crate) fn add(
 
 /// Waits until a new server takes data, so that the next command can count on it. Returns the space
 /// that there will be after rebalancing.
-pub(crate) fn await_arrival(dir: &NodeDir, name: &str) -> anyhow::Result<Forecast> {
+pub fn await_arrival(dir: &NodeDir, name: &str) -> anyhow::Result<Forecast> {
     admin::run(&find::configured(&dir.client())?, async |admin| {
         let since = Instant::now();
         while since.elapsed() < ARRIVAL_TIMEOUT {
@@ -114,7 +115,7 @@ fn write(
 }
 
 /// Creates a server's directory on `disk`, and makes `home` in the node's directory a link to it.
-pub(crate) fn put_on_disk(home: &Path, disk: &Path) -> anyhow::Result<()> {
+pub fn put_on_disk(home: &Path, disk: &Path) -> anyhow::Result<()> {
     let name = home.file_name().expect("it is named as its server").to_string_lossy();
     refuse_unless_free(disk, &name)?;
     let there = std::path::absolute(disk)?.join(&*name);
@@ -126,7 +127,7 @@ pub(crate) fn put_on_disk(home: &Path, disk: &Path) -> anyhow::Result<()> {
 /// Rejects a disk that is missing, so that nothing is written below a mountpoint by mistake, or
 /// that is not writable. Also rejects a disk that already has a directory for a server of this
 /// name, which may hold the only copy of an earlier cluster's data.
-pub(crate) fn refuse_unless_free(disk: &Path, name: &str) -> anyhow::Result<()> {
+pub fn refuse_unless_free(disk: &Path, name: &str) -> anyhow::Result<()> {
     if !disk.is_dir() {
         bail!(
             "{} is not a directory: mount the disk or create the directory, and try again",
@@ -148,7 +149,7 @@ pub(crate) fn refuse_unless_free(disk: &Path, name: &str) -> anyhow::Result<()> 
 /// Rejects a disk that another server of the node uses, or that is given twice under any path,
 /// because data that should survive the loss of a disk would be lost with it. Separate directories
 /// on the disk of the node's own directory are allowed, and so are datasets of one pool.
-pub(crate) fn refuse_taken(dir: &NodeDir, disks: &[PathBuf]) -> anyhow::Result<()> {
+pub fn refuse_taken(dir: &NodeDir, disks: &[PathBuf]) -> anyhow::Result<()> {
     let own = dir.root().ancestors().find_map(|path| fs::metadata(path).ok());
     let mut taken = Vec::new();
     for name in if dir.root().exists() { there_of(dir, Kind::Main)? } else { Vec::new() } {
@@ -331,7 +332,7 @@ mod tests {
         fs::create_dir_all(path("a/server-1")).expect("made");
         fs::create_dir(path("node")).expect("made");
         let file = ServerFile::new(
-            crate::types::ClusterId(1),
+            okapifs_protocol::types::ClusterId(1),
             "127.0.0.1:1".to_owned(),
             "here".to_owned(),
             Vec::new(),

@@ -7,18 +7,18 @@ use std::time::Duration;
 use anyhow::bail;
 use futures::future::join_all;
 
-use crate::crypto::Role;
-use crate::env::system::rpc::{ConnectError, Connection};
-use crate::host::config::find::Cluster;
-use crate::tools::admin::block_on;
-use crate::types::Levels;
-use crate::types::level::PREVIOUS_RELEASE;
+use okapifs_config::find::Cluster;
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::Levels;
+use okapifs_protocol::types::level::PREVIOUS_RELEASE;
+use okapifs_runtime::net::rpc::{ConnectError, Connection};
+use okapifs_tools::admin::block_on;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fails if a monitor answers at a level that this program does not support, and none accepts it.
-/// A stopped cluster passes, because this program [migrates](crate::monitor::migrations) it.
-pub(crate) fn refuse_if_running(cluster: &Cluster) -> anyhow::Result<()> {
+/// A stopped cluster passes, because this program [migrates](okapifs_monitor::migrations) it.
+pub fn refuse_if_running(cluster: &Cluster) -> anyhow::Result<()> {
     let greetings = cluster.monitors.iter().map(|address| {
         Connection::greet(
             address,

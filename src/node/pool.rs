@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::fuse::MountEntry;
+use okapifs_fuse::MountEntry;
 
 /// The store from which a directory takes its space.
 #[derive(Clone, PartialEq, Eq, Debug)]

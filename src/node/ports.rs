@@ -14,15 +14,15 @@ use std::ops::Range;
 
 use anyhow::Context;
 
-use crate::env::random::{Random, SystemRandom};
-use crate::env::system::ReservedPort;
-use crate::host::agent::stages::Role;
-use crate::host::config::address::NodeAddress;
-use crate::host::config::node_dir::{AGENT, NodeDir};
-use crate::host::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
-use crate::host::text::print;
-use crate::tools::admin::quorum::LocalMonitors;
-use crate::wire::machines::host;
+use okapifs_agent::stages::Role;
+use okapifs_config::address::NodeAddress;
+use okapifs_config::node_dir::{AGENT, NodeDir};
+use okapifs_config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
+use okapifs_protocol::wire::machines::host;
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::system::ReservedPort;
+use okapifs_text::print;
+use okapifs_tools::admin::quorum::LocalMonitors;
 
 /// The listen address of a process that has no port yet.
 pub(crate) const ANY_PORT: &str = "127.0.0.1:0";
@@ -180,8 +180,8 @@ mod tests {
 
     use super::super::create;
     use super::*;
-    use crate::host::config::edit::learn_addresses;
-    use crate::types::Width;
+    use okapifs_config::edit::learn_addresses;
+    use okapifs_protocol::types::Width;
 
     /// Always draws the port of this address.
     struct Unlucky(String);

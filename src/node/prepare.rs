@@ -8,26 +8,26 @@ use anyhow::{bail, ensure};
 use super::listen::{self, Stopped, Target};
 use super::ports::{self, ANY_PORT};
 use super::{create, new_server};
-use crate::env::system::ReservedPort;
-use crate::fuse;
-use crate::host::config::node_dir::{NodeDir, make_dir, mount_unit};
-use crate::host::config::{AgentFile, ClusterFile, ConfigFile, MountEntry, MountsFile};
-use crate::types::Width;
+use okapifs_config::node_dir::{NodeDir, make_dir, mount_unit};
+use okapifs_config::{AgentFile, ClusterFile, ConfigFile, MountEntry, MountsFile};
+use okapifs_fuse as fuse;
+use okapifs_protocol::types::Width;
+use okapifs_runtime::system::ReservedPort;
 
 /// The size that the user asked for. `None` keeps the current value, or selects the default.
 #[derive(Clone, Copy)]
-pub(crate) struct Shape {
-    pub(crate) servers: Option<u32>,
-    pub(crate) monitors: Option<u32>,
-    pub(crate) data: Option<u8>,
-    pub(crate) parity: Option<u8>,
+pub struct Shape {
+    pub servers: Option<u32>,
+    pub monitors: Option<u32>,
+    pub data: Option<u8>,
+    pub parity: Option<u8>,
 }
 
 /// Returns the mountpoints as absolute paths, and creates those that are missing.
 ///
 /// A mountpoint with a running mount of this cluster is not accessed. That mount responds only
 /// while its monitor runs, and the monitor may not have been started yet.
-pub(crate) fn mountpoints(dir: &NodeDir, wanted: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
+pub fn mountpoints(dir: &NodeDir, wanted: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     ensure!(
         wanted.is_empty() || !dir.root().to_string_lossy().contains(','),
         "{} has a comma in it, which mount options cannot carry: choose another directory",
@@ -58,16 +58,16 @@ pub(crate) fn mountpoints(dir: &NodeDir, wanted: &[PathBuf]) -> anyhow::Result<V
 }
 
 /// The result of preparing a directory.
-pub(crate) struct Prepared {
+pub struct Prepared {
     /// The ports of all members that will be started. They stay reserved while this value lives.
-    pub(crate) ports: Vec<ReservedPort>,
+    pub ports: Vec<ReservedPort>,
     /// The kind of agent that was stopped in order to change the addresses.
-    pub(crate) stopped: Stopped,
+    pub stopped: Stopped,
 }
 
 /// Creates the cluster, or checks that the existing one matches `shape`, and adds the missing
 /// members and mounts.
-pub(crate) fn prepare(
+pub fn prepare(
     dir: &NodeDir,
     shape: Shape,
     asked: Option<Target>,
@@ -172,7 +172,7 @@ fn add_mounts(dir: &NodeDir, mountpoints: &[PathBuf]) -> anyhow::Result<()> {
 
 /// Returns the errors in configuration files that do not keep the rest of the node from working.
 /// Members report the errors in their own files.
-pub(crate) fn mistyped(dir: &NodeDir) -> Vec<String> {
+pub fn mistyped(dir: &NodeDir) -> Vec<String> {
     let mounts =
         dir.mounts().err().map(|error| format!("{error:#}: none of its entries is mounted"));
     let agent = AgentFile::load(&dir.agent()).err().map(|error| format!("{error:#}"));

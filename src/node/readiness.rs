@@ -7,18 +7,18 @@ use anyhow::{anyhow, bail};
 
 use super::deadline::{Deadline, READY_TIMEOUT, Stage};
 use super::units;
-use crate::fuse;
-use crate::host::agent::logs::last_line;
-use crate::host::agent::stages::Role;
-use crate::host::config::address::leads_to;
-use crate::host::config::find;
-use crate::host::config::node_dir::{self, NodeDir, mount_unit};
-use crate::host::text::print;
-use crate::tools::admin::Admin;
-use crate::tools::admin::agent_link::AgentLink;
-use crate::types::{MonitorRole, ServerState};
-use crate::wire::admin::{MonitorStatus, Outlook, Status};
-use crate::wire::agent::{UnitState, UnitStatus};
+use okapifs_agent::logs::last_line;
+use okapifs_agent::stages::Role;
+use okapifs_config::address::leads_to;
+use okapifs_config::find;
+use okapifs_config::node_dir::{self, NodeDir, mount_unit};
+use okapifs_fuse as fuse;
+use okapifs_protocol::types::{MonitorRole, ServerState};
+use okapifs_protocol::wire::admin::{MonitorStatus, Outlook, Status};
+use okapifs_protocol::wire::agent::{UnitState, UnitStatus};
+use okapifs_text::print;
+use okapifs_tools::admin::Admin;
+use okapifs_tools::admin::agent_link::AgentLink;
 
 /// How long running servers may take to report their shards before the output says that they have
 /// not.
@@ -26,12 +26,12 @@ const INVENTORY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The polling interval of these waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The usual numbers of monitors.
-pub(crate) const MONITOR_COUNTS: [&str; 3] = ["1", "3", "5"];
+pub const MONITOR_COUNTS: [&str; 3] = ["1", "3", "5"];
 
 /// Waits until the agent reports that all units work, and the monitors report that all servers are
 /// up. A cluster survives the loss of some processes, so failed units do not prolong the wait.
 /// Returns a sentence for each failed unit, and for each monitor or server that is still starting.
-pub(crate) async fn wait_until_all_works(
+pub async fn wait_until_all_works(
     dir: &NodeDir,
     deadline: &Deadline,
 ) -> anyhow::Result<Vec<String>> {
@@ -97,7 +97,7 @@ fn see_log(dir: &NodeDir, name: &str) -> String {
 
 /// Resolves, with the reason, if the remaining monitors start but elect no leader. They may still
 /// be a majority, because the missing ones may have been removed properly.
-pub(crate) async fn no_majority(dir: &NodeDir, deadline: &Deadline) -> anyhow::Error {
+pub async fn no_majority(dir: &NodeDir, deadline: &Deadline) -> anyhow::Error {
     let asked = async {
         let agent = agent(dir, deadline).await?;
         let is_starting = |unit: &UnitStatus| {
@@ -120,7 +120,7 @@ async fn ask_status(dir: &NodeDir) -> anyhow::Result<Status> {
 }
 
 /// Returns a sentence for each running mount that is not visible to this process.
-pub(crate) fn unseen(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
+pub fn unseen(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
     let mut mounts = dir.mounts().unwrap_or_default();
     mounts.retain(|mount| dir.process(&mount_unit(&mount.at).name).is_some());
     let mut unseen = Vec::new();
@@ -138,7 +138,7 @@ pub(crate) fn unseen(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
 
 /// Connects to the agent as soon as it answers. If a cluster was off for months, all its
 /// certificates stay expired until its monitor runs.
-pub(crate) async fn agent(dir: &NodeDir, deadline: &Deadline) -> anyhow::Result<AgentLink> {
+pub async fn agent(dir: &NodeDir, deadline: &Deadline) -> anyhow::Result<AgentLink> {
     loop {
         match AgentLink::connect(dir).await {
             Ok(Some(link)) => return Ok(link),
@@ -149,7 +149,7 @@ pub(crate) async fn agent(dir: &NodeDir, deadline: &Deadline) -> anyhow::Result<
     }
 }
 
-pub(crate) fn role(unit: &UnitStatus) -> Option<Role> {
+pub fn role(unit: &UnitStatus) -> Option<Role> {
     node_dir::unit(&unit.name).map(|unit| unit.role)
 }
 
@@ -219,7 +219,7 @@ async fn check_members(
 
 /// Returns the fault tolerance as soon as all servers have reported their shards, which they do at
 /// startup.
-pub(crate) async fn known_outlook(admin: &Admin) -> anyhow::Result<Outlook> {
+pub async fn known_outlook(admin: &Admin) -> anyhow::Result<Outlook> {
     let since = Instant::now();
     loop {
         let outlook = admin.outlook(&[]).await?;

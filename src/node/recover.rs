@@ -1,4 +1,4 @@
-//! Prepares a node's directory for [`crate::tools::recover`], and makes the new monitor part of the
+//! Prepares a node's directory for [`okapifs_tools::recover`], and makes the new monitor part of the
 //! node.
 
 use std::fs;
@@ -10,25 +10,27 @@ use anyhow::{Context, bail, ensure};
 
 use super::disks::{self, DiskServer};
 use super::{create, new_server, ports, rejoin, stop, systemd};
-use crate::crypto::{self, Authority, Credentials, Identity, Role};
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::random::SystemRandom;
-use crate::env::system::files::{PUBLIC, sync_dir, write_atomic};
-use crate::env::system::lock::DirLock;
-use crate::env::system::{credentials, node, recovery};
-use crate::host::agent::stages::Role as UnitRole;
-use crate::host::config::address::NodeAddress;
-use crate::host::config::node_dir::{NodeDir, make_dir};
-use crate::host::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile, find};
-use crate::host::text::{file, print};
-use crate::monitor::founding::MemberKey;
-use crate::monitor::namespace;
-use crate::monitor::store::disk::DiskStore;
-use crate::tools::admin::agent_link::AgentLink;
-use crate::tools::recover::{self, Census, Founder, Local, OpenStore, Plan, RecoverError, Site};
-use crate::types::SignedNotice;
-use crate::wire::machines::host;
-use crate::wire::trust::monitor_name;
+use okapifs_agent::stages::Role as UnitRole;
+use okapifs_config::address::NodeAddress;
+use okapifs_config::node_dir::{NodeDir, make_dir};
+use okapifs_config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile, find};
+use okapifs_monitor::founding::MemberKey;
+use okapifs_monitor::namespace;
+use okapifs_monitor::store::disk::DiskStore;
+use okapifs_protocol::crypto::{self, Authority, Credentials, Identity, Role};
+use okapifs_protocol::types::SignedNotice;
+use okapifs_protocol::wire::machines::host;
+use okapifs_protocol::wire::trust::monitor_name;
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_runtime::net::credentials;
+use okapifs_runtime::net::recovery;
+use okapifs_runtime::random::SystemRandom;
+use okapifs_runtime::system::files::{PUBLIC, sync_dir, write_atomic};
+use okapifs_runtime::system::lock::DirLock;
+use okapifs_runtime::system::node;
+use okapifs_text::{file, print};
+use okapifs_tools::admin::agent_link::AgentLink;
+use okapifs_tools::recover::{self, Census, Founder, Local, OpenStore, Plan, RecoverError, Site};
 
 /// The directory in which the new monitor is built.
 const UNFINISHED: &str = "recovering";
@@ -40,7 +42,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A recovery on this machine.
-pub(crate) struct Recovery {
+pub struct Recovery {
     dir: NodeDir,
     /// The servers from `--disk` that the node does not have yet.
     disks: Vec<DiskServer>,
@@ -51,18 +53,18 @@ pub(crate) struct Recovery {
 }
 
 /// The operator's choices and confirmations.
-pub(crate) struct Decision<'a> {
-    pub(crate) from: Option<&'a str>,
-    pub(crate) accepts_older: bool,
+pub struct Decision<'a> {
+    pub from: Option<&'a str>,
+    pub accepts_older: bool,
     /// The machines that the operator has confirmed as silent, including the lost ones.
-    pub(crate) silent: Vec<String>,
+    pub silent: Vec<String>,
     /// The machines and servers whose disks will not return.
-    pub(crate) lost: &'a [String],
+    pub lost: &'a [String],
 }
 
 impl Recovery {
     /// Reads the node's directory and the disks, and finds the authority. Changes nothing.
-    pub(crate) async fn open(
+    pub async fn open(
         dir: NodeDir,
         given: &[PathBuf],
         ca: Option<&Path>,
@@ -117,13 +119,13 @@ impl Recovery {
         Ok(Self { dir, disks, address, site, orphaned })
     }
 
-    pub(crate) fn makes_authority(&self) -> bool {
+    pub fn makes_authority(&self) -> bool {
         self.orphaned.is_some()
     }
 
     /// Returns true if this run, or an earlier run of the same recovery, replaces the authority. A
     /// recovery lasts until its final step lets the servers delete their old backups.
-    pub(crate) fn has_new_authority(&self, census: &Census) -> anyhow::Result<bool> {
+    pub fn has_new_authority(&self, census: &Census) -> anyhow::Result<bool> {
         let path = self.dir.of(AUTHORITY_REPLACED);
         if self.makes_authority() || !path.exists() {
             return Ok(self.makes_authority());
@@ -139,7 +141,7 @@ impl Recovery {
             .any(|state| state.0 <= last))
     }
 
-    pub(crate) async fn census(&self) -> anyhow::Result<Census> {
+    pub async fn census(&self) -> anyhow::Result<Census> {
         let census = Census::take(&self.site).await?;
         let Some(member) = &self.orphaned else { return Ok(census) };
         // Without the old authority no member answers the census, so the monitors are only pinged.
@@ -166,7 +168,7 @@ impl Recovery {
         Ok(census)
     }
 
-    pub(crate) fn plan<'a>(
+    pub fn plan<'a>(
         &self,
         census: &'a Census,
         from: Option<&str>,
@@ -196,7 +198,7 @@ impl Recovery {
     }
 
     /// Retires the old monitors and creates the new one. Returns its name and its address.
-    pub(crate) async fn carry_out(
+    pub async fn carry_out(
         &self,
         first: Census,
         decision: &Decision<'_>,
@@ -252,7 +254,7 @@ impl Recovery {
     }
 
     /// Has the agent start the new monitor, or says how to start the agent.
-    pub(crate) async fn start(&self) {
+    pub async fn start(&self) {
         let refresh = async {
             let Some(agent) = AgentLink::connect(&self.dir).await? else { return Ok(false) };
             agent.refresh().await.map(|()| true)

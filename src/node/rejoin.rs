@@ -7,14 +7,14 @@ use anyhow::{Context, bail};
 
 use super::disks::{self, DiskServer, Readmitted};
 use super::{join, new_server, stop};
-use crate::crypto::{Credentials, Role, Token};
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{ClientFile, ConfigFile, MonitorFile, ServerFile, find};
-use crate::host::text::print;
-use crate::node::mount::lender::LentDir;
-use crate::tools::admin::{block_on, unexpected};
-use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::trust::{MemberKind, Readmit};
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{ClientFile, ConfigFile, MonitorFile, ServerFile, find};
+use okapifs_mount::lender::LentDir;
+use okapifs_protocol::crypto::{Credentials, Role, Token};
+use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
+use okapifs_protocol::wire::trust::{MemberKind, Readmit};
+use okapifs_text::print;
+use okapifs_tools::admin::{block_on, unexpected};
 
 /// Asks for a member's new certificate. Returns `None` if it is not, or no longer, a member of the
 /// cluster at `monitor`.
@@ -39,19 +39,19 @@ fn ask(monitor: &str, token: &Token, member: &Credentials) -> anyhow::Result<Opt
 
 /// The disks of a joining machine.
 #[derive(Default)]
-pub(crate) struct Disks {
+pub struct Disks {
     /// The servers of this cluster that were found on them.
-    pub(crate) returning: Vec<(DiskServer, Readmitted)>,
+    pub returning: Vec<(DiskServer, Readmitted)>,
     /// The disks without such a server.
-    pub(crate) fresh: Vec<PathBuf>,
+    pub fresh: Vec<PathBuf>,
     /// The directories of this cluster's servers that cannot return. No new server gets their
     /// names.
-    pub(crate) former: Vec<PathBuf>,
+    pub former: Vec<PathBuf>,
 }
 
 /// Asks the cluster about the servers on these disks. Nothing is written, and the token stays
 /// valid.
-pub(crate) fn sort_disks(monitor: &str, token: &Token, given: &[PathBuf]) -> anyhow::Result<Disks> {
+pub fn sort_disks(monitor: &str, token: &Token, given: &[PathBuf]) -> anyhow::Result<Disks> {
     let mut sorted = Disks::default();
     for disk in given {
         let before = sorted.returning.len();
@@ -83,11 +83,7 @@ pub(crate) fn sort_disks(monitor: &str, token: &Token, given: &[PathBuf]) -> any
 
 /// Readmits a node or client of the token's cluster that trusts another authority, or that follows
 /// another recovery. Returns the machine's name in that case.
-pub(crate) fn machine(
-    dir: &NodeDir,
-    monitor: &str,
-    token: &Token,
-) -> anyhow::Result<Option<String>> {
+pub fn machine(dir: &NodeDir, monitor: &str, token: &Token) -> anyhow::Result<Option<String>> {
     let client = if dir.has_agent() { dir.client() } else { dir.root().to_owned() };
     if !client.join(ClientFile::NAME).exists() {
         return Ok(None);

@@ -4,15 +4,15 @@ use anyhow::Context;
 use tokio::sync::watch;
 
 use super::domains;
-use crate::client::{self, janitor};
-use crate::env::system::priority;
-use crate::env::task;
-use crate::host::agent;
-use crate::host::agent::daemon::{Daemon, serving_runtime, until_asked};
-use crate::host::config::find;
-use crate::host::config::node_dir::NodeDir;
+use okapifs_agent as agent;
+use okapifs_agent::daemon::{Daemon, serving_runtime, until_asked};
+use okapifs_client::{self as client, janitor};
+use okapifs_config::find;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_runtime::system::priority;
+use okapifs_runtime::task;
 
-pub(crate) fn run(dir: &NodeDir, daemon: &Daemon) -> anyhow::Result<()> {
+pub fn run(dir: &NodeDir, daemon: &Daemon) -> anyhow::Result<()> {
     priority::give_way();
     let cluster = find::configured(&dir.client())?;
     let config = client::Config {

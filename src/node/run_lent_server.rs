@@ -9,17 +9,17 @@ use anyhow::Context;
 use tokio::sync::{oneshot, watch};
 
 use super::run_server;
-use crate::env::system::lock::LockError;
-use crate::env::task;
-use crate::host::agent::daemon::until_asked;
-use crate::host::config::address::NodeAddress;
-use crate::host::config::{ClientFile, ConfigFile, ServerFile, member_disk};
-use crate::node::mount::lender::LentDir;
-use crate::server::{self, Config, RunError};
+use okapifs_agent::daemon::until_asked;
+use okapifs_config::address::NodeAddress;
+use okapifs_config::{ClientFile, ConfigFile, ServerFile, member_disk};
+use okapifs_mount::lender::LentDir;
+use okapifs_runtime::system::lock::LockError;
+use okapifs_runtime::task;
+use okapifs_server::{self as server, Config, RunError};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) fn run(config_dir: &Path) -> anyhow::Result<()> {
+pub fn run(config_dir: &Path) -> anyhow::Result<()> {
     let dir = LentDir::of(config_dir);
     let Some(file) = dir.file()? else { return Ok(()) };
     // Use the addresses that the mounts have learned.

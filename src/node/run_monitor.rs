@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use tokio::sync::watch;
 
-use crate::env::task;
-use crate::host::agent::daemon::{Daemon, serving_runtime, until_asked};
-use crate::host::config::address::refuse_wildcard;
-use crate::host::config::{ConfigFile, MonitorFile, Warnings, find};
-use crate::monitor::{self, Bootstrap, Config, Milestone, RunError};
-use crate::types::{Incarnation, MonitorId};
+use okapifs_agent::daemon::{Daemon, serving_runtime, until_asked};
+use okapifs_config::address::refuse_wildcard;
+use okapifs_config::{ConfigFile, MonitorFile, Warnings, find};
+use okapifs_monitor::{self as monitor, Bootstrap, Config, Milestone, RunError};
+use okapifs_protocol::types::{Incarnation, MonitorId};
+use okapifs_runtime::task;
 
 /// Default of `replace_after_s`: how long a monitor may be missing before another replaces it.
 const REPLACE_AFTER_S: u64 = 600;
@@ -20,7 +20,7 @@ const REPLACE_AFTER_S: u64 = 600;
 const REBUILD_AFTER_S: u64 = 900;
 
 /// Runs the monitor in `dir` until it is asked to end. `overrides` are `KEY=VALUE` settings.
-pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::Result<()> {
+pub fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::Result<()> {
     let file = MonitorFile::for_start(dir, overrides)?;
     if file.removed {
         bail!(
@@ -45,7 +45,7 @@ pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::
     })
 }
 
-pub(crate) fn config(dir: &Path, file: &MonitorFile, daemon: &Daemon) -> anyhow::Result<Config> {
+pub fn config(dir: &Path, file: &MonitorFile, daemon: &Daemon) -> anyhow::Result<Config> {
     let (credentials, bootstrap) = match &file.new_cluster {
         None => (find::credentials(dir)?, None),
         Some(new) => {

@@ -7,17 +7,17 @@ use anyhow::{Context, bail};
 use tokio::sync::watch;
 
 use super::{drive, new_server};
-use crate::crypto::Credentials;
-use crate::env::system::recovery;
-use crate::env::task;
-use crate::fuse;
-use crate::host::agent::daemon::{Daemon, serving_runtime, until_asked};
-use crate::host::config::address::refuse_wildcard;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{ConfigFile, ServerFile, Warnings, find, member_disk};
-use crate::server::store::Limits;
-use crate::server::{self, Config, JoinError, RunError};
-use crate::wire::servers::{Description, Drive};
+use okapifs_agent::daemon::{Daemon, serving_runtime, until_asked};
+use okapifs_config::address::refuse_wildcard;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{ConfigFile, ServerFile, Warnings, find, member_disk};
+use okapifs_fuse as fuse;
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::wire::servers::{Description, Drive};
+use okapifs_runtime::net::recovery;
+use okapifs_runtime::task;
+use okapifs_server::store::Limits;
+use okapifs_server::{self as server, Config, JoinError, RunError};
 
 /// Default of `rebuild_share`: the percentage of its time that a server spends on rebuilding while
 /// it serves clients. Clients should keep 90% of their speed, and a client that reads one small
@@ -31,7 +31,7 @@ const LAST_JOBS_TIMEOUT: Duration = Duration::from_secs(1);
 const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the server in `dir` until it is asked to end. `overrides` are `KEY=VALUE` settings.
-pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::Result<()> {
+pub fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::Result<()> {
     let file = ServerFile::for_start(dir, overrides)?;
     if file.removed {
         bail!("the server in {0} was removed from the cluster: remove {0}", dir.display());
@@ -108,7 +108,7 @@ async fn pass_on_recoveries(server: Credentials, node: NodeDir) {
     }
 }
 
-pub(crate) fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
+pub fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
     Ok(Config {
         dir: std::path::absolute(dir)?,
         listen: file.listen.clone(),

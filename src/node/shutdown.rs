@@ -12,14 +12,14 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::stop;
-use crate::crypto::Credentials;
-use crate::env::task;
-use crate::host::agent::daemon::serving_runtime;
-use crate::host::agent::stages::Role;
-use crate::host::config::find;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::text::print;
-use crate::tools::admin::agent_link::AgentLink;
+use okapifs_agent::daemon::serving_runtime;
+use okapifs_agent::stages::Role;
+use okapifs_config::find;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_protocol::crypto::Credentials;
+use okapifs_runtime::task;
+use okapifs_text::print;
+use okapifs_tools::admin::agent_link::AgentLink;
 
 const WAIT_MAX: Duration = Duration::from_secs(90);
 /// Another machine may begin its shutdown this much later, and is still waited for.
@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Stops the agent's mounts, and waits for the other machines. systemd has already stopped the
 /// mounts of fstab and of the volume plugin.
-pub(crate) fn unmount_and_wait(dir: &NodeDir) -> anyhow::Result<()> {
+pub fn unmount_and_wait(dir: &NodeDir) -> anyhow::Result<()> {
     let mut mounts = dir.started();
     mounts.retain(|(unit, _)| unit.role == Role::Mount);
     let unmounted = stop::units(dir, mounts);

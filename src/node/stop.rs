@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 
 use super::systemd;
-use crate::env::system::files::remove_if_exists;
-use crate::fuse;
-use crate::host::agent::processes::{Running, Stopped, find, is_restarting};
-use crate::host::agent::stages::{self, Role, Unit};
-use crate::host::config::node_dir::{AGENT, NodeDir, mount_unit};
-use crate::host::text::print;
-use crate::node::mount::flush_status::{FlushWaiter, Occasion};
-use crate::server::backup;
-use crate::tools::admin::Admin;
-use crate::types::ServerState;
-use crate::wire::admin::ServerStatus;
+use okapifs_agent::processes::{Running, Stopped, find, is_restarting};
+use okapifs_agent::stages::{self, Role, Unit};
+use okapifs_config::node_dir::{AGENT, NodeDir, mount_unit};
+use okapifs_fuse as fuse;
+use okapifs_mount::flush_status::{FlushWaiter, Occasion};
+use okapifs_protocol::types::ServerState;
+use okapifs_protocol::wire::admin::ServerStatus;
+use okapifs_runtime::system::files::remove_if_exists;
+use okapifs_server::backup;
+use okapifs_text::print;
+use okapifs_tools::admin::Admin;
 
 /// How long a process may take to exit cleanly. A mount first flushes all its buffered data.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ pub(crate) fn node(dir: &NodeDir) -> anyhow::Result<bool> {
 }
 
 /// Stops the agent, and keeps systemd from restarting it. Returns true if systemd was running it.
-pub(crate) fn supervision(dir: &NodeDir) -> anyhow::Result<bool> {
+pub fn supervision(dir: &NodeDir) -> anyhow::Result<bool> {
     let is_by_systemd = match dir.process(AGENT) {
         Some(agent) => systemd::stop(agent.pid)?,
         None => false,
@@ -51,7 +51,7 @@ pub(crate) fn supervision(dir: &NodeDir) -> anyhow::Result<bool> {
 
 /// Stops all processes of a node whose agent has stopped. A new cluster first makes its metadata
 /// backup, because it could not be recovered without one.
-pub(crate) async fn units_after_backup(dir: &NodeDir) -> anyhow::Result<()> {
+pub async fn units_after_backup(dir: &NodeDir) -> anyhow::Result<()> {
     let is_member = |(unit, _): &(Unit, Running)| matches!(unit.role, Role::Monitor | Role::Server);
     let (members, clients) = dir.started().into_iter().partition(is_member);
     units(dir, clients)?;
@@ -107,7 +107,7 @@ fn gets_backup(local: &[String], all: &[ServerStatus]) -> bool {
 
 /// Stops the agent, so that nothing is restarted. An agent inside a foreground `okapifs up` stops
 /// all other processes before it exits.
-pub(crate) fn agent(dir: &NodeDir) -> anyhow::Result<()> {
+pub fn agent(dir: &NodeDir) -> anyhow::Result<()> {
     let Some(agent) = dir.process(AGENT) else { return Ok(()) };
     agent
         .stop(STOP_TIMEOUT * 3)
@@ -117,7 +117,7 @@ pub(crate) fn agent(dir: &NodeDir) -> anyhow::Result<()> {
 
 /// Stops processes in stages: mounts, then servers, then monitors. The processes of one stage stop
 /// in parallel.
-pub(crate) fn units(dir: &NodeDir, started: Vec<(Unit, Running)>) -> anyhow::Result<()> {
+pub fn units(dir: &NodeDir, started: Vec<(Unit, Running)>) -> anyhow::Result<()> {
     let units: Vec<Unit> = started.iter().map(|(unit, _)| unit.clone()).collect();
     for stage in stages::to_stop(&units) {
         let in_stage = started.iter().filter(|(unit, _)| stage.contains(unit));
@@ -200,7 +200,7 @@ fn mountpoint(dir: &NodeDir, unit: &Unit, process: &Running) -> Option<PathBuf> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::machines::samples::server;
+    use okapifs_protocol::wire::machines::samples::server;
 
     #[test]
     fn a_node_does_not_wait_for_a_backup_that_other_servers_may_keep() {

@@ -5,18 +5,18 @@ use std::process::Command;
 
 use anyhow::{Context, bail};
 
-use crate::env::system::files::{EXECUTABLE, PUBLIC, write_atomic};
-use crate::host::config::find::NODE_DIR;
-use crate::host::config::node_dir::make_dir;
-use crate::host::text::print;
+use okapifs_config::find::NODE_DIR;
+use okapifs_config::node_dir::make_dir;
+use okapifs_runtime::system::files::{EXECUTABLE, PUBLIC, write_atomic};
+use okapifs_text::print;
 
 /// The unit file from the repository.
-pub(crate) const UNIT: &str = include_str!("../../mount-helpers/okapifs-agent.service");
-pub(crate) const NAME: &str = "okapifs-agent.service";
+pub const UNIT: &str = include_str!("../../mount-helpers/okapifs-agent.service");
+pub const NAME: &str = "okapifs-agent.service";
 const PLUGIN: &str = "okapifs-plugin.service";
 /// The generator that orders fstab mounts after the unit: its path within a systemd directory, and
 /// its script.
-pub(crate) const GENERATOR: (&str, &str) =
+pub const GENERATOR: (&str, &str) =
     ("system-generators/okapifs-generator", include_str!("../../mount-helpers/okapifs-generator"));
 /// The administrator's directory for units and generators.
 const OWN: &str = "/etc/systemd";
@@ -25,7 +25,7 @@ const BOOTED: &str = "/run/systemd/system";
 
 /// Enables and starts the agent of the node in `dir`, or prints how to start it. This never fails,
 /// because the node has been created either way.
-pub(crate) fn start_or_say(dir: &Path, wanted: bool) {
+pub fn start_or_say(dir: &Path, wanted: bool) {
     let by_hand = || print::line(format_args!("next: okapifs agent {}", dir.display()));
     // The unit only runs the default node directory.
     if !wanted || dir != Path::new(NODE_DIR) || !is_booted() {
@@ -47,7 +47,7 @@ fn is_booted() -> bool {
 }
 
 /// Returns true if systemd is shutting the machine down.
-pub(crate) fn is_stopping() -> bool {
+pub fn is_stopping() -> bool {
     // With the agent's socket, systemctl would report its own exit status to systemd.
     match Command::new("systemctl").arg("is-system-running").env_remove("NOTIFY_SOCKET").output() {
         Ok(output) => output.stdout == b"stopping\n",
@@ -61,7 +61,7 @@ pub(crate) fn is_stopping() -> bool {
 }
 
 /// Reloads systemd's units, if systemd is running.
-pub(crate) fn reload() -> anyhow::Result<()> {
+pub fn reload() -> anyhow::Result<()> {
     if is_booted() { systemctl(&["daemon-reload"]).map(drop) } else { Ok(()) }
 }
 
@@ -86,7 +86,7 @@ fn start() -> anyhow::Result<()> {
 }
 
 /// Restarts the agent that [`stop`] stopped, and returns once it is ready.
-pub(crate) fn resume() -> anyhow::Result<()> {
+pub fn resume() -> anyhow::Result<()> {
     systemctl(&["start", NAME]).map(drop)
 }
 

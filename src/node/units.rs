@@ -7,29 +7,31 @@ use std::path::Path;
 use anyhow::{Context, bail};
 
 use super::{absence, new_monitor, ports};
-use crate::crypto::Issued;
-use crate::env::task;
-use crate::fuse;
-use crate::host::agent::processes::Launch;
-use crate::host::agent::stages::{Role, Unit};
-use crate::host::agent::starts::Starts;
-use crate::host::agent::{Node, Site};
-use crate::host::config::node_dir::{self, NodeDir, mount_unit};
-use crate::host::config::{
+use okapifs_agent::processes::Launch;
+use okapifs_agent::stages::{Role, Unit};
+use okapifs_agent::starts::Starts;
+use okapifs_agent::{Node, Site};
+use okapifs_config::node_dir::{self, NodeDir, mount_unit};
+use okapifs_config::{
     AgentFile, ClientFile, ConfigFile, MonitorFile, MountEntry, ServerFile, edit, member_disk,
 };
-use crate::node::mount::keeper::abort_if_stuck;
-use crate::wire::agent::UnitStatus;
-use crate::wire::metadata::Absence;
-use crate::wire::trust::Enrolled;
+use okapifs_fuse as fuse;
+use okapifs_mount::keeper::abort_if_stuck;
+use okapifs_protocol::crypto::Issued;
+use okapifs_protocol::wire::agent::UnitStatus;
+use okapifs_protocol::wire::metadata::Absence;
+use okapifs_protocol::wire::trust::Enrolled;
+use okapifs_runtime::task;
 
-impl Node for NodeDir {
+pub(crate) struct Units(pub(crate) NodeDir);
+
+impl Node for Units {
     fn units(&self) -> Result<Vec<Unit>, String> {
-        self.all_units().map_err(sentence)
+        self.0.all_units().map_err(sentence)
     }
 
     fn launch(&self, unit: &Unit) -> Result<Launch, String> {
-        launch(self, unit).map_err(sentence)
+        launch(&self.0, unit).map_err(sentence)
     }
 
     fn is_unmounted(&self, mountpoint: &Path) -> bool {
@@ -46,10 +48,10 @@ impl Node for NodeDir {
     }
 
     fn retired(&self, unit: &Unit) -> Option<String> {
-        let home = self.of(&unit.name);
+        let home = self.0.of(&unit.name);
         let is_removed = match unit.role {
-            Role::Monitor => self.load::<MonitorFile>(&unit.name).is_ok_and(|file| file.removed),
-            Role::Server => self.load::<ServerFile>(&unit.name).is_ok_and(|file| file.removed),
+            Role::Monitor => self.0.load::<MonitorFile>(&unit.name).is_ok_and(|file| file.removed),
+            Role::Server => self.0.load::<ServerFile>(&unit.name).is_ok_and(|file| file.removed),
             Role::Mount | Role::Janitor | Role::Gui => false,
         };
         is_removed.then(|| {
@@ -61,29 +63,30 @@ impl Node for NodeDir {
     }
 }
 
-impl Site for NodeDir {
+impl Site for Units {
     fn is_standby(&self) -> bool {
-        let wants = AgentFile::last_valid(&self.agent()).is_some_and(|file| file.spare);
-        wants && self.live_monitors().is_ok_and(|monitors| monitors.is_empty())
+        let wants = AgentFile::last_valid(&self.0.agent()).is_some_and(|file| file.spare);
+        wants && self.0.live_monitors().is_ok_and(|monitors| monitors.is_empty())
     }
 
     fn absent_members(&self, supervised: &[UnitStatus]) -> Vec<(String, Absence)> {
         let mut names = BTreeSet::from_iter(supervised.iter().map(|unit| unit.name.clone()));
-        match Starts::open(self.agent().join("starts.json")) {
+        match Starts::open(self.0.agent().join("starts.json")) {
             Ok(starts) => names.extend(starts.units().map(str::to_owned)),
             Err(error) => log::error!("cannot determine which servers should exist: {error}"),
         }
         let units = names.iter().filter_map(|name| node_dir::unit(name));
-        units.filter_map(|unit| Some((unit.name.clone(), absence::of(self, &unit)?))).collect()
+        units.filter_map(|unit| Some((unit.name.clone(), absence::of(&self.0, &unit)?))).collect()
     }
 
     fn learn_monitors(&self, monitors: &[String]) -> Result<(), String> {
-        learn_monitors(self, monitors).map_err(sentence)
+        learn_monitors(&self.0, monitors).map_err(sentence)
     }
 
     fn add_monitor(&self, enrolled: &Enrolled, issued: &Issued) -> Result<(), String> {
-        let added = ports::next_in_row(self, Role::Monitor)
-            .and_then(|port| new_monitor::write(self, enrolled, issued, port.address().to_owned()));
+        let added = ports::next_in_row(&self.0, Role::Monitor).and_then(|port| {
+            new_monitor::write(&self.0, enrolled, issued, port.address().to_owned())
+        });
         added.map_err(sentence)
     }
 }
@@ -191,7 +194,7 @@ pub(crate) fn monitors(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
 }
 
 /// Describes how to start this program with these arguments as a process of the node.
-pub(crate) fn process(
+pub fn process(
     dir: &NodeDir,
     name: &str,
     arguments: Vec<std::ffi::OsString>,
@@ -242,24 +245,24 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::host::config::MountsFile;
-    use crate::types::Width;
+    use okapifs_config::MountsFile;
+    use okapifs_protocol::types::Width;
 
     #[test]
     fn a_mount_is_started_with_its_settings_from_the_mounts_file() {
         let temporary = tempfile::tempdir().expect("temporary directory");
         let dir = NodeDir::new(&temporary.path().join("c")).expect("a path");
         let width = Width { data: 2, parity: 1 };
-        let begun = crate::node::create::begin(&dir, width, "127.0.0.1:7").expect("begun");
+        let begun = crate::create::begin(&dir, width, "127.0.0.1:7").expect("begun");
         begun.found(&dir, None).expect("made");
         let mount =
             MountEntry { at: "/mnt/a".into(), subdir: "/b/".to_owned(), options: "ro".to_owned() };
         let unit = mount_unit(&mount.at);
 
-        dir.launch(&unit).expect_err("it is in no file");
+        Units(dir.clone()).launch(&unit).expect_err("it is in no file");
         MountsFile { mount: vec![mount] }.save(dir.root()).expect("saved");
 
-        let launch = dir.launch(&unit).expect("there");
+        let launch = Units(dir.clone()).launch(&unit).expect("there");
         let words: Vec<_> = launch.arguments.iter().map(|word| word.to_string_lossy()).collect();
         assert_eq!(words[..2], ["mount", "--foreground"]);
         assert!(words[3].ends_with("/c/run,nonempty,ro"), "{}", words[3]);
@@ -286,7 +289,7 @@ mod tests {
             ("server-3".to_owned(), away("server-3")),
             ("server-4".to_owned(), away("disk")),
         ];
-        assert_eq!(dir.absent_members(&[]), expected);
+        assert_eq!(Units(dir.clone()).absent_members(&[]), expected);
     }
 
     /// Opening a named pipe blocks, as any call may on a hung disk.
@@ -294,7 +297,7 @@ mod tests {
     fn a_hung_disk_blocks_neither_the_agent_nor_the_other_servers() {
         let temporary = tempfile::tempdir().expect("temporary directory");
         let dir = NodeDir::new(&temporary.path().join("node")).expect("a path");
-        let begun = crate::node::create::begin(&dir, Width { data: 2, parity: 1 }, "127.0.0.1:7");
+        let begun = crate::create::begin(&dir, Width { data: 2, parity: 1 }, "127.0.0.1:7");
         begun.expect("begun").found(&dir, None).expect("made");
         let home = temporary.path().join("server-9");
         fs::create_dir(&home).expect("made");
@@ -304,12 +307,14 @@ mod tests {
         let unit = node_dir::unit("server-9").expect("a unit");
 
         assert_eq!(monitors(&dir).expect("read"), ["127.0.0.1:7"]);
-        assert!(dir.units().expect("read").contains(&unit));
-        assert_eq!((dir.retired(&unit), absence::of(&dir, &unit)), (None, None));
-        dir.learn_monitors(&["127.0.0.1:7".to_owned()]).expect_err("one file does not answer");
-        assert_eq!(crate::node::new_server::sharers(&dir.of("server-1")).expect("a path")(), 1);
-        crate::node::new_server::refuse_taken(&dir, &[dir.client()]).expect("it is free");
-        crate::node::new_server::refuse_taken(&dir, &[temporary.path().into()]).expect_err("taken");
+        assert!(Units(dir.clone()).units().expect("read").contains(&unit));
+        assert_eq!((Units(dir.clone()).retired(&unit), absence::of(&dir, &unit)), (None, None));
+        Units(dir.clone())
+            .learn_monitors(&["127.0.0.1:7".to_owned()])
+            .expect_err("one file does not answer");
+        assert_eq!(crate::new_server::sharers(&dir.of("server-1")).expect("a path")(), 1);
+        crate::new_server::refuse_taken(&dir, &[dir.client()]).expect("it is free");
+        crate::new_server::refuse_taken(&dir, &[temporary.path().into()]).expect_err("taken");
         fs::write(pipe, "").expect("the abandoned thread reads it");
     }
 }

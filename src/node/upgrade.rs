@@ -13,17 +13,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow};
 
 use super::{old_cluster, systemd, units};
-use crate::env::system::proc;
-use crate::env::task;
-use crate::host::agent::processes::{Running, in_own_session};
-use crate::host::agent::stages::Role;
-use crate::host::config::find;
-use crate::host::config::node_dir::{AGENT, NodeDir};
-use crate::host::text::print;
-use crate::tools::admin::agent_link::AgentLink;
-use crate::tools::admin::{Admin, block_on, summary};
-use crate::types::{MonitorRole, Program, ServerState};
-use crate::wire::admin::{Status, counted};
+use okapifs_agent::processes::{Running, in_own_session};
+use okapifs_agent::stages::Role;
+use okapifs_config::find;
+use okapifs_config::node_dir::{AGENT, NodeDir};
+use okapifs_protocol::types::{MonitorRole, Program, ServerState};
+use okapifs_protocol::wire::admin::{Status, counted};
+use okapifs_runtime::system::proc;
+use okapifs_runtime::task;
+use okapifs_text::print;
+use okapifs_tools::admin::agent_link::AgentLink;
+use okapifs_tools::admin::{Admin, block_on, summary};
 
 /// How long a process may take to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,7 +41,7 @@ const TURN: Duration = Duration::from_secs(10);
 
 /// The behaviour of an upgrade that has to wait for a long scan.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OnScan {
+pub enum OnScan {
     Wait,
     Detach,
 }
@@ -55,7 +55,7 @@ enum Cluster {
 }
 
 /// Restarts the outdated processes of the node in `dir`, and replaces all outdated mounts.
-pub(crate) fn run(dir: &NodeDir, on_scan: OnScan) -> anyhow::Result<()> {
+pub fn run(dir: &NodeDir, on_scan: OnScan) -> anyhow::Result<()> {
     // A machine that only mounts has no node, and one that has not joined has no configuration.
     if let Ok(cluster) = find::configured(&dir.client()).or_else(|_| find::cluster(None)) {
         old_cluster::refuse_if_running(&cluster)?;

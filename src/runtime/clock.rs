@@ -5,13 +5,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::simulated;
-use crate::types::Timestamp;
+use okapifs_protocol::types::Timestamp;
 
 /// How times are shown to people: `2026-12-20 18:00:00 +01:00`.
-pub(crate) const LOCAL_FORMAT: &str = "%Y-%m-%d %H:%M:%S %:z";
+pub const LOCAL_FORMAT: &str = "%Y-%m-%d %H:%M:%S %:z";
 
 /// Formats a time for display, in this machine's time zone.
-pub(crate) fn local(time: SystemTime) -> String {
+pub fn local(time: SystemTime) -> String {
     match jiff::Zoned::try_from(time) {
         Ok(time) => time.strftime(LOCAL_FORMAT).to_string(),
         Err(error) => error.to_string(),
@@ -19,7 +19,7 @@ pub(crate) fn local(time: SystemTime) -> String {
 }
 
 /// A source of time. Tests use [`ManualClock`](super::sim::ManualClock).
-pub(crate) trait Clock: Send + Sync + 'static {
+pub trait Clock: Send + Sync + 'static {
     /// Returns the wall-clock time, which is stored in inodes. It jumps when the clock is set.
     fn now(&self) -> Timestamp;
 
@@ -30,13 +30,13 @@ pub(crate) trait Clock: Send + Sync + 'static {
 
 /// The machine's clock.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SystemClock {
+pub struct SystemClock {
     started: Instant,
 }
 
 impl SystemClock {
     /// A clock whose [`Clock::monotonic`] starts at zero.
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self { started: Instant::now() }
     }
 }
@@ -63,7 +63,7 @@ impl Clock for SystemClock {
 /// stops during a suspend, which is right for processes that serve others: a suspended monitor
 /// could not hear its clients, so it must not conclude that they are gone.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SleeplessClock;
+pub struct SleeplessClock;
 
 impl Clock for SleeplessClock {
     fn now(&self) -> Timestamp {
@@ -78,7 +78,7 @@ impl Clock for SleeplessClock {
 }
 
 /// Converts a `SystemTime` to the form that the filesystem stores.
-pub(crate) fn timestamp(time: SystemTime) -> Timestamp {
+pub fn timestamp(time: SystemTime) -> Timestamp {
     match time.duration_since(UNIX_EPOCH) {
         Ok(after) => Timestamp {
             seconds: i64::try_from(after.as_secs()).unwrap_or(i64::MAX),

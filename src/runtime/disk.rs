@@ -148,45 +148,47 @@ pub trait DiskFile: Send + Sync {
 /// | EREMOTEIO | direct reads: the device cannot perform the read |
 /// | EBADMSG | ext4, XFS: the checksum of an inode or a directory is wrong |
 /// | EUCLEAN | ext4, XFS, btrfs: an inode or a directory is inconsistent |
-pub(crate) fn is_damage(error: &io::Error) -> bool {
+pub fn is_damage(error: &io::Error) -> bool {
     use libc::{EBADMSG, EILSEQ, EIO, ENODATA, EREMOTEIO, EUCLEAN};
     let damage = [EIO, ENODATA, EILSEQ, EREMOTEIO, EBADMSG, EUCLEAN];
     error.raw_os_error().is_some_and(|errno| damage.contains(&errno))
 }
 
 /// How often [`retry_read`] tries a read.
-pub(crate) const READ_ATTEMPTS: u64 = 3;
-/// The pause between two attempts. (Tests make thousands.)
-const READ_PAUSE: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 250 });
+pub const READ_ATTEMPTS: u64 = 3;
+/// The pause between two attempts.
+const READ_PAUSE: Duration = Duration::from_millis(250);
 
 /// Repeats a read that reports [damage](is_damage), because a single error may come from the cable
 /// or the controller. Use this before giving up on data that would then be replaced.
-pub(crate) fn retry_read<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub fn retry_read<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     for _ in 1..READ_ATTEMPTS {
         match read() {
             Err(error) if is_damage(&error) => log::warn!("a read failed, trying again: {error}"),
             outcome => return outcome,
         }
-        std::thread::sleep(READ_PAUSE);
+        if !crate::is_simulated() {
+            std::thread::sleep(READ_PAUSE);
+        }
     }
     read()
 }
 
 /// Returns true if a call failed only because the disk or a quota is full.
-pub(crate) fn is_full(error: &io::Error) -> bool {
+pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Returns true if a call failed for lack of space, memory or descriptors, none of which is the
 /// disk's fault.
-pub(crate) fn is_shortage(error: &io::Error) -> bool {
+pub fn is_shortage(error: &io::Error) -> bool {
     use libc::{EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM};
     is_full(error)
         || matches!(error.raw_os_error(), Some(EAGAIN | EMFILE | ENFILE | ENOBUFS | ENOMEM))
 }
 
 /// Removes a file. A missing file counts as removed.
-pub(crate) fn remove_if_present(disk: &dyn Disk, path: &str) -> io::Result<()> {
+pub fn remove_if_present(disk: &dyn Disk, path: &str) -> io::Result<()> {
     match disk.remove(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
@@ -195,7 +197,7 @@ pub(crate) fn remove_if_present(disk: &dyn Disk, path: &str) -> io::Result<()> {
 
 /// Returns true if the filesystem has become read-only, which happens when its disk fails. EBADF
 /// means that the file could only be opened for reading.
-pub(crate) fn is_read_only(error: &io::Error) -> bool {
+pub fn is_read_only(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EROFS | libc::EBADF))
 }
 
@@ -216,7 +218,7 @@ pub struct DirItem {
     /// True if the entry is a directory.
     pub is_dir: bool,
     /// The inode number that the directory stores with the name.
-    pub(crate) inode: u64,
+    pub inode: u64,
 }
 
 /// The capacity and free space of a disk.

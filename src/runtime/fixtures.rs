@@ -4,40 +4,40 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::codec::shard::StripeIdent;
-use crate::crypto::{Authority, Credentials, Role};
-use crate::types::{ClusterId, Incarnation, ShardIndex, StripeId, Timestamp, Width};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::codec::shard::StripeIdent;
+use okapifs_protocol::crypto::{Authority, Credentials, Role};
+use okapifs_protocol::types::{ClusterId, Incarnation, ShardIndex, StripeId, Timestamp, Width};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// A reading of a monotonic clock, in seconds.
-pub(crate) fn at(seconds: u64) -> Duration {
+pub fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
 /// A reading of a monotonic clock, in milliseconds.
-pub(crate) fn ms(millis: u64) -> Duration {
+pub fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
 /// The first shard of a stripe.
-pub(crate) fn shard(stripe: u64) -> ShardId {
+pub fn shard(stripe: u64) -> ShardId {
     ShardId { stripe: StripeId(stripe), index: ShardIndex(0) }
 }
 
 /// A stripe of the cluster's incarnation 0, with this many data and parity shards.
-pub(crate) fn ident(cluster: ClusterId, stripe: u64, data: u8, parity: u8) -> StripeIdent {
+pub fn ident(cluster: ClusterId, stripe: u64, data: u8, parity: u8) -> StripeIdent {
     let width = Width { data, parity };
     StripeIdent { cluster, incarnation: Incarnation(0), stripe: StripeId(stripe), width }
 }
 
 /// A new key, with a certificate that is issued at `time`.
-pub(crate) fn issue(ca: &Authority, role: Role, name: &str, time: Timestamp) -> Credentials {
+pub fn issue(ca: &Authority, role: Role, name: &str, time: Timestamp) -> Credentials {
     let issued = ca.issue(role, name, time).unwrap();
     Credentials::from_pem(ca.cert_pem(), &issued.cert_pem, &issued.key_pem).unwrap()
 }
 
 /// Copies a directory tree. The copy of a running store is the state that a kill would leave.
-pub(crate) fn copy_dir(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();

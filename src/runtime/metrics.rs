@@ -17,43 +17,43 @@ const BOUNDS_US: [u64; 11] =
 
 /// A number that only grows.
 #[derive(Debug)]
-pub(crate) struct Counter(AtomicU64);
+pub struct Counter(AtomicU64);
 
 impl Counter {
-    pub(crate) const fn new() -> Self {
+    pub const fn new() -> Self {
         Self(AtomicU64::new(0))
     }
 
-    pub(crate) fn add(&self, more: u64) {
+    pub fn add(&self, more: u64) {
         self.0.fetch_add(more, Ordering::Relaxed);
     }
 
-    pub(crate) fn get(&self) -> u64 {
+    pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// A histogram of durations.
 #[derive(Debug)]
-pub(crate) struct Durations {
+pub struct Durations {
     /// One count per bucket. The last one is for durations above all bounds.
     counts: [Counter; BOUNDS_US.len() + 1],
     nanos: Counter,
 }
 
 impl Durations {
-    pub(crate) const fn new() -> Self {
+    pub const fn new() -> Self {
         Self { counts: [const { Counter::new() }; BOUNDS_US.len() + 1], nanos: Counter::new() }
     }
 
-    pub(crate) fn add(&self, took: Duration) {
+    pub fn add(&self, took: Duration) {
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         self.counts[BOUNDS_US.partition_point(|bound| bound * 1000 < nanos)].add(1);
         self.nanos.add(nanos);
     }
 
     /// Runs `work` and records how long it took.
-    pub(crate) fn time<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub fn time<T>(&self, work: impl FnOnce() -> T) -> T {
         let begun = Instant::now();
         let done = work();
         self.add(begun.elapsed());
@@ -67,7 +67,7 @@ pub(crate) type Label<'a> = Option<(&'static str, &'a str)>;
 
 /// A page of metrics in the Prometheus text format.
 #[derive(Debug, Default)]
-pub(crate) struct Page {
+pub struct Page {
     text: String,
     /// The process that the metrics describe, or `None` for cluster-wide metrics.
     unit: Option<String>,
@@ -75,12 +75,12 @@ pub(crate) struct Page {
 
 impl Page {
     /// Starts a page for one process. `unit` is the name of that process on its machine.
-    pub(crate) fn of(unit: String) -> Self {
+    pub fn of(unit: String) -> Self {
         Self { text: String::new(), unit: Some(unit) }
     }
 
     /// Adds a counter metric, whose values only grow.
-    pub(crate) fn counters<'a, V: Display>(
+    pub fn counters<'a, V: Display>(
         &mut self,
         name: &str,
         help: &str,
@@ -91,7 +91,7 @@ impl Page {
     }
 
     /// Adds a gauge metric, whose values describe the current state.
-    pub(crate) fn gauges<'a, V: Display>(
+    pub fn gauges<'a, V: Display>(
         &mut self,
         name: &str,
         help: &str,
@@ -102,7 +102,7 @@ impl Page {
     }
 
     /// Adds a histogram metric.
-    pub(crate) fn durations<'a>(
+    pub fn durations<'a>(
         &mut self,
         name: &str,
         help: &str,
@@ -123,7 +123,7 @@ impl Page {
         }
     }
 
-    pub(crate) fn text(self) -> String {
+    pub fn text(self) -> String {
         self.text
     }
 
@@ -150,7 +150,7 @@ impl Page {
 }
 
 /// Escapes a label's value for use between quotation marks.
-pub(crate) fn escaped(value: &str) -> String {
+pub fn escaped(value: &str) -> String {
     value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
 

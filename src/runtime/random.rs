@@ -13,7 +13,7 @@ pub trait Random: Send + Sync + 'static {
     }
 
     /// A number in `0..end`. The bias is negligible for the small ranges that tests use.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     fn below(&self, end: u64) -> u64 {
         self.u64() % end
     }
@@ -36,6 +36,6 @@ impl Random for SystemRandom {
     /// Panics if the system cannot provide random bytes, because no secure operation is possible
     /// without them.
     fn fill(&self, bytes: &mut [u8]) {
-        crate::crypto::random::fill(bytes);
+        okapifs_protocol::crypto::random::fill(bytes);
     }
 }

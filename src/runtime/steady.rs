@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use crate::types::Timestamp;
-use crate::wire::hello::CLOCKS_APART_MAX;
+use okapifs_protocol::types::Timestamp;
+use okapifs_protocol::wire::hello::CLOCKS_APART_MAX;
 
 /// How long the clock must run without a step before it is believed, in seconds.
 const SETTLED_S: i64 = 60 * 60;
@@ -17,9 +17,9 @@ const TOLERANCE_S: u64 = CLOCKS_APART_MAX.as_secs();
 
 /// The wall clock and the monotonic clock at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reading {
-    pub(crate) wall: Timestamp,
-    pub(crate) monotonic: Duration,
+pub struct Reading {
+    pub wall: Timestamp,
+    pub monotonic: Duration,
 }
 
 impl Reading {
@@ -36,11 +36,11 @@ impl Reading {
 
 /// The first reading after the last step of the clock.
 #[derive(Debug, Default)]
-pub(crate) struct Steadiness(Option<Reading>);
+pub struct Steadiness(Option<Reading>);
 
 impl Steadiness {
     /// Records a reading, and returns an `Aging` that reflects how long the clock has been steady.
-    pub(crate) fn observe(&mut self, now: Reading) -> Aging {
+    pub fn observe(&mut self, now: Reading) -> Aging {
         let since = self.0.filter(|since| !now.is_stepped_since(*since)).unwrap_or(now);
         self.0 = Some(since);
         Aging { now: now.wall, steady_s: now.seconds_since(since) }
@@ -49,15 +49,15 @@ impl Steadiness {
 
 /// Tells how old a stored time is, erring on the young side.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Aging {
-    pub(crate) now: Timestamp,
+pub struct Aging {
+    pub now: Timestamp,
     /// How long the clock has run without a step, in seconds.
-    pub(crate) steady_s: i64,
+    pub steady_s: i64,
 }
 
 impl Aging {
     /// Returns the age of `time` in seconds. `time` is in seconds since 1970.
-    pub(crate) fn of(self, time: i64) -> i64 {
+    pub fn of(self, time: i64) -> i64 {
         let by_clock = self.now.seconds.saturating_sub(time);
         if self.is_future(time) {
             // A future time was stored before the clock was set back, so it is at least this old.
@@ -70,15 +70,15 @@ impl Aging {
     }
 
     /// Whether a time is further ahead than another monitor's clock may be.
-    pub(crate) fn is_future(self, time: i64) -> bool {
+    pub fn is_future(self, time: i64) -> bool {
         time > self.now.seconds.saturating_add_unsigned(TOLERANCE_S)
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl Aging {
     /// Returns an `Aging` whose clock has been steady for long enough to be trusted.
-    pub(crate) fn settled(seconds: i64) -> Self {
+    pub fn settled(seconds: i64) -> Self {
         Self { now: Timestamp { seconds, nanos: 0 }, steady_s: SETTLED_S }
     }
 }

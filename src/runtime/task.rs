@@ -21,25 +21,23 @@ use tokio::task::{JoinError, JoinHandle};
 use super::simulated;
 
 /// Runs a future as a task of the current process.
-pub(crate) fn spawn<T: Send + 'static>(
-    work: impl Future<Output = T> + Send + 'static,
-) -> JoinHandle<T> {
+pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(owned(work.boxed()))
 }
 
 /// Like [`spawn`], for a caller that may be outside the runtime.
-pub(crate) fn spawn_on(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
+pub fn spawn_on(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     runtime.spawn(owned(work.boxed()));
 }
 
 /// Runs a job that may wait for a disk. The job must not wait for another task or job, because the
 /// simulator runs it in one piece on its only thread.
-pub(crate) fn blocking<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> Job<T> {
+pub fn blocking<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> Job<T> {
     blocking_on(&Handle::current(), job)
 }
 
 /// Like [`blocking`], on the threads of another runtime.
-pub(crate) fn blocking_on<T: Send + 'static>(
+pub fn blocking_on<T: Send + 'static>(
     pool: &Handle,
     job: impl FnOnce() -> T + Send + 'static,
 ) -> Job<T> {
@@ -54,7 +52,7 @@ fn start_job(pool: &Handle, job: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinH
 }
 
 /// Resolves to the result of a blocking job. The job continues if this is dropped.
-pub(crate) struct Job<T>(JoinHandle<AnyResult>, PhantomData<fn() -> T>);
+pub struct Job<T>(JoinHandle<AnyResult>, PhantomData<fn() -> T>);
 
 impl<T: 'static> Future for Job<T> {
     type Output = Result<T, JoinError>;
@@ -65,7 +63,7 @@ impl<T: 'static> Future for Job<T> {
 }
 
 /// Runs a future to completion on the calling thread, which must be outside any runtime.
-pub(crate) fn block_on<T>(runtime: &Runtime, work: impl Future<Output = T>) -> T {
+pub fn block_on<T>(runtime: &Runtime, work: impl Future<Output = T>) -> T {
     let mut result: Option<T> = None;
     runtime.block_on(work.map(|value| result = Some(value)).boxed_local());
     result.expect("the future has completed")
@@ -73,17 +71,17 @@ pub(crate) fn block_on<T>(runtime: &Runtime, work: impl Future<Output = T>) -> T
 
 /// Returns how many threads a blocking job may use for its parts: `wanted`, or one in the
 /// simulator.
-pub(crate) fn threads(wanted: usize) -> usize {
+pub fn threads(wanted: usize) -> usize {
     simulated!(_ => 1);
     wanted
 }
 
 /// tokio's set of tasks, with a [`spawn`](Self::spawn) that the simulator sees.
 #[derive(Debug)]
-pub(crate) struct JoinSet<T>(tokio::task::JoinSet<T>);
+pub struct JoinSet<T>(tokio::task::JoinSet<T>);
 
 impl<T: Send + 'static> JoinSet<T> {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self(tokio::task::JoinSet::new())
     }
 
@@ -112,8 +110,8 @@ impl<T> DerefMut for JoinSet<T> {
     }
 }
 
-#[cfg(not(test))]
+#[cfg(not(any(test, feature = "testing")))]
 use std::convert::identity as owned;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 use super::sim::process::owned;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 
 /// Waits until `ready` returns a value. It is called at once and after every notification.
-pub(crate) async fn until<T>(changed: &Notify, mut ready: impl FnMut() -> Option<T>) -> T {
+pub async fn until<T>(changed: &Notify, mut ready: impl FnMut() -> Option<T>) -> T {
     loop {
         let mut notified = std::pin::pin!(changed.notified());
         notified.as_mut().enable();
@@ -18,10 +18,7 @@ pub(crate) async fn until<T>(changed: &Notify, mut ready: impl FnMut() -> Option
 
 /// Waits for a message, and returns it with all others that arrive within `delay`. Returns `None`
 /// if the channel is closed.
-pub(crate) async fn batch<T>(
-    channel: &mut mpsc::UnboundedReceiver<T>,
-    delay: Duration,
-) -> Option<Vec<T>> {
+pub async fn batch<T>(channel: &mut mpsc::UnboundedReceiver<T>, delay: Duration) -> Option<Vec<T>> {
     let first = channel.recv().await?;
     tokio::time::sleep(delay).await;
     Some(std::iter::successors(Some(first), |_| channel.try_recv().ok()).collect())

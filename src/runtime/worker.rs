@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::simulated;
 
 /// Why a step is called.
-pub(crate) enum Event<J> {
+pub enum Event<J> {
     Job(J),
     /// The time of [`Next::JobOrAfter`] has passed.
     Timeout,
@@ -21,29 +21,29 @@ pub(crate) enum Event<J> {
 
 /// When a worker wants its next step.
 #[derive(Clone, Copy)]
-pub(crate) enum Next {
+pub enum Next {
     Job,
     JobOrAfter(Duration),
     Stop,
 }
 
 /// Handles an event. It may take further jobs from the receiver, without waiting for them.
-pub(crate) trait Step<J>: FnMut(Event<J>, &Receiver<J>) -> Next + Send + 'static {}
+pub trait Step<J>: FnMut(Event<J>, &Receiver<J>) -> Next + Send + 'static {}
 impl<J, F: FnMut(Event<J>, &Receiver<J>) -> Next + Send + 'static> Step<J> for F {}
 
 /// A worker's queue of jobs. Dropping it ends the worker.
-pub(crate) struct Queue<J> {
+pub struct Queue<J> {
     jobs: Sender<J>,
     /// Wakes the task of a simulated worker.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     bell: Option<tokio::sync::mpsc::UnboundedSender<()>>,
 }
 
 /// A worker's thread. A simulated worker has none.
-pub(crate) struct Thread(Option<JoinHandle<()>>);
+pub struct Thread(Option<JoinHandle<()>>);
 
 /// Starts a worker, which waits for its first event as `first` says.
-pub(crate) fn start<J: Send + 'static>(
+pub fn start<J: Send + 'static>(
     name: &str,
     first: Next,
     mut step: impl Step<J>,
@@ -66,7 +66,7 @@ pub(crate) fn start<J: Send + 'static>(
     })?;
     let queue = Queue {
         jobs,
-        #[cfg(test)]
+        #[cfg(any(test, feature = "testing"))]
         bell: None,
     };
     Ok((queue, Thread(Some(thread))))
@@ -90,9 +90,9 @@ pub(super) fn dispatch<J>(
 
 impl<J> Queue<J> {
     /// Queues a job, or returns it if the worker has stopped.
-    pub(crate) fn send(&self, job: J) -> Result<(), SendError<J>> {
+    pub fn send(&self, job: J) -> Result<(), SendError<J>> {
         self.jobs.send(job)?;
-        #[cfg(test)]
+        #[cfg(any(test, feature = "testing"))]
         self.bell.iter().for_each(|bell| bell.send(()).unwrap_or(()));
         Ok(())
     }
@@ -100,7 +100,7 @@ impl<J> Queue<J> {
 
 impl Thread {
     /// Waits until the worker has stopped, and logs a panic.
-    pub(crate) fn join(self) {
+    pub fn join(self) {
         let Some(thread) = self.0 else { return };
         let name = thread.thread().name().unwrap_or_default().to_owned();
         if thread.join().is_err() {

@@ -13,13 +13,13 @@ use std::collections::HashMap;
 
 use parking_lot::RwLock;
 
-use crate::crypto::Identity;
-use crate::types::{
+use okapifs_protocol::crypto::Identity;
+use okapifs_protocol::types::{
     Operation, ServerId, SessionId, SignedTicket, StripeId, TICKETS_MAX, Ticket, TicketKey,
     Timestamp,
 };
-use crate::wire::hello::CLOCKS_APART_MAX;
-use crate::wire::shards::Refusal;
+use okapifs_protocol::wire::hello::CLOCKS_APART_MAX;
+use okapifs_protocol::wire::shards::Refusal;
 
 #[derive(Default)]
 pub(super) struct Admission {
@@ -101,8 +101,8 @@ fn has_expired(ticket: &Ticket, now: Timestamp) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crypto::Role;
-    use crate::types::ClusterId;
+    use okapifs_protocol::crypto::Role;
+    use okapifs_protocol::types::ClusterId;
 
     const KEY: TicketKey = TicketKey([1; 32]);
     const SERVER: ServerId = ServerId(7);

@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use super::shared::Shared;
-use crate::env::system::monitors::MonitorLinks;
-use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::servers::Drive;
+use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
+use okapifs_protocol::wire::servers::Drive;
+use okapifs_runtime::net::monitors::MonitorLinks;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 /// How long the monitors may take to answer; they may have to elect a leader.

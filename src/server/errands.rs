@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::env::task;
+use okapifs_runtime::task;
 
 /// How long the task waits for a job.
 const PATIENCE: Duration = Duration::from_millis(500);

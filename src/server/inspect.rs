@@ -6,15 +6,15 @@ use std::io;
 use std::path::Path;
 
 use super::store::segment::{self, ImageState};
-use crate::codec::shard::{BadShard, HEAD_BYTES_MAX, Head, Header};
-use crate::env::disk::DiskFile;
-use crate::env::system::disk::SystemDisk;
-use crate::types::limits::BLOCK;
-use crate::wire::admin::counted;
+use okapifs_protocol::codec::shard::{BadShard, HEAD_BYTES_MAX, Head, Header};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::wire::admin::counted;
+use okapifs_runtime::disk::DiskFile;
+use okapifs_runtime::system::disk::SystemDisk;
 
 /// The contents of an inspected file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Report {
+pub enum Report {
     Shard(Box<ShardReport>),
     /// A pack segment.
     Segment {
@@ -31,7 +31,7 @@ pub(crate) enum Report {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct ShardReport {
+pub struct ShardReport {
     /// The shard's offset in the file, in bytes.
     pub offset: u64,
     /// The fixed part of the shard's head.
@@ -44,7 +44,7 @@ pub(crate) struct ShardReport {
 
 /// The reason why a file could not be inspected.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum InspectError {
+pub enum InspectError {
     /// The file cannot be read.
     #[error("it cannot be read")]
     Read(#[from] io::Error),
@@ -54,7 +54,7 @@ pub(crate) enum InspectError {
 }
 
 /// Reads a shard file or a pack segment and checks every block of it.
-pub(crate) fn inspect(path: &Path) -> Result<Report, InspectError> {
+pub fn inspect(path: &Path) -> Result<Report, InspectError> {
     let file = SystemDisk::open_to_look(path)?;
     let length = file.length()?;
     let start = file.read(0, length.min(u64::from(BLOCK)) as usize)?;
@@ -113,7 +113,7 @@ impl Report {
     }
 
     /// Returns one sentence for each problem. The list is empty if the file is intact.
-    pub(crate) fn problems(&self) -> Vec<String> {
+    pub fn problems(&self) -> Vec<String> {
         let mut problems: Vec<String> =
             self.shards().iter().filter_map(ShardReport::problem).collect();
         match self {
@@ -217,11 +217,11 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::codec::shard::build;
-    use crate::env::fixtures::ident;
-    use crate::server::store::Store;
-    use crate::types::{ClusterId, Codec, Ino, ShardIndex, StripeId, StripePiece};
-    use crate::wire::shards::ShardId;
+    use crate::store::Store;
+    use okapifs_protocol::codec::shard::build;
+    use okapifs_protocol::types::{ClusterId, Codec, Ino, ShardIndex, StripeId, StripePiece};
+    use okapifs_protocol::wire::shards::ShardId;
+    use okapifs_runtime::fixtures::ident;
 
     const CLUSTER: ClusterId = ClusterId(9);
 

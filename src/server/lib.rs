@@ -4,9 +4,10 @@
 //! checksummed by the client. The server verifies it, writes it unchanged, and acknowledges it once
 //! it would survive a power cut. The server decides almost nothing: the monitors identify garbage,
 //! and the client chooses the placement. It must never lose a shard that it has acknowledged, bring
-//! back one that it has reported as deleted, or return damaged data as intact.
+//! back one that it has reported as deleted, or return damaged data as intact. Start
+//! reading at [`store`].
 //!
-//! * [`store`] keeps the shards in a directory, on top of the [`Disk`](crate::env::disk::Disk)
+//! * [`store`] keeps the shards in a directory, on top of the [`Disk`](okapifs_runtime::disk::Disk)
 //!   trait. `scanner` finds them after a start, while the server already serves reads.
 //! * [`membership`] is the pure logic that decides what to send to the monitors and when, and
 //!   `member` sends it. `unlisted` tracks the new shards that the server has not listed yet.
@@ -24,13 +25,13 @@
 //! * [`inspect`](mod@inspect) examines a shard file offline.
 
 mod admission;
-pub(crate) mod backup;
+pub mod backup;
 mod drive;
 mod errands;
 mod inspect;
 mod member;
 mod membership;
-pub(crate) mod metrics;
+pub mod metrics;
 mod reaper;
 mod rebuilder;
 mod run;
@@ -51,6 +52,6 @@ mod watchdog;
 mod witness;
 mod workers;
 
-pub(crate) use inspect::inspect;
-pub(crate) use run::{Config, JoinError, RunError, run};
-pub(crate) use shared::Sharers;
+pub use inspect::inspect;
+pub use run::{Config, JoinError, RunError, run};
+pub use shared::Sharers;

@@ -17,15 +17,17 @@ use super::scanner::Scanning;
 use super::shared::Shared;
 use super::store::{DiskState, Identity};
 use super::witness::Witness;
-use crate::env::sometimes;
-use crate::env::system::monitors::{AskError, MonitorLinks};
-use crate::env::system::rpc::ConnectError;
-use crate::types::{OpSeq, Program, ServerId};
-use crate::wire::lending::Lending;
-use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::recovery::Following;
-use crate::wire::servers::{self, Compared, Description, Heartbeat, Inventory, Usage, Witnessed};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::types::{OpSeq, Program, ServerId};
+use okapifs_protocol::wire::lending::Lending;
+use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
+use okapifs_protocol::wire::recovery::Following;
+use okapifs_protocol::wire::servers::{
+    self, Compared, Description, Heartbeat, Inventory, Usage, Witnessed,
+};
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::net::monitors::{AskError, MonitorLinks};
+use okapifs_runtime::net::rpc::ConnectError;
+use okapifs_runtime::sometimes;
 
 /// How long the monitors may take to answer; they may have to elect a leader.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -44,7 +46,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why a server cannot join the cluster.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum JoinError {
+pub enum JoinError {
     /// No monitor is reachable, and retrying will not help.
     #[error(transparent)]
     Connect(#[from] ConnectError),

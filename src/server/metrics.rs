@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::env::metrics::{Counter, Durations, Page};
-use crate::wire::shards::Request;
+use okapifs_protocol::wire::shards::Request;
+use okapifs_runtime::metrics::{Counter, Durations, Page};
 
 /// Request latencies, in the order of `KINDS`.
 static CALLS: [Durations; KINDS.len()] = [const { Durations::new() }; KINDS.len()];
@@ -32,7 +32,7 @@ pub(super) fn answered(kind: Option<usize>, took: Duration) {
 }
 
 /// Adds this server's metrics to the page.
-pub(crate) fn page(page: &mut Page) {
+pub fn page(page: &mut Page) {
     page.durations(
         "shard_request_duration_seconds",
         "Latency of requests from clients and other servers.",

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::shared::Shared;
-use crate::env::system::panics;
-use crate::env::worker::{self, Event, Next, Queue};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::system::panics;
+use okapifs_runtime::worker::{self, Event, Next, Queue};
 
 /// How many shards are deleted together, sharing syncs.
 const BATCH_SHARDS: usize = 64;

@@ -20,15 +20,15 @@ use tokio::sync::Notify;
 
 use super::shared::Shared;
 use super::sources::Sources;
-use crate::codec::rebuild::{is_whole, rebuild, rebuild_damaged};
-use crate::crypto::Credentials;
-use crate::env::sometimes;
-use crate::env::system::panics;
-use crate::env::task::{self, JoinSet};
-use crate::env::wait;
-use crate::types::{ServerId, ShardIndex};
-use crate::wire::servers::{Restore, Restores};
-use crate::wire::shards::{ShardId, Verdict};
+use okapifs_protocol::codec::rebuild::{is_whole, rebuild, rebuild_damaged};
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::{ServerId, ShardIndex};
+use okapifs_protocol::wire::servers::{Restore, Restores};
+use okapifs_protocol::wire::shards::{ShardId, Verdict};
+use okapifs_runtime::sometimes;
+use okapifs_runtime::system::panics;
+use okapifs_runtime::task::{self, JoinSet};
+use okapifs_runtime::wait;
 
 /// The number of concurrent rebuilds at each priority, urgent and normal.
 const WORKERS: usize = 4;

@@ -23,23 +23,23 @@ use super::store::{DiskState, Limits, OpenError, Scan, Store};
 use super::throttle::Throttle;
 use super::watchdog;
 use super::witness::WitnessFile;
-use crate::crypto::Credentials;
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::random::{Random, SystemRandom};
-use crate::env::system::disk;
-use crate::env::system::lock::{DirLock, LockError, Turns};
-use crate::env::system::monitors::MonitorLinks;
-use crate::env::system::renewal::Renewal;
-use crate::env::system::rpc::{BindError, Listener};
-use crate::env::system::{Node, node, raise_descriptor_limit};
-use crate::env::task;
-use crate::types::ServerId;
-use crate::wire::servers::{Description, Drive};
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::ServerId;
+use okapifs_protocol::wire::servers::{Description, Drive};
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_runtime::net::monitors::MonitorLinks;
+use okapifs_runtime::net::renewal::Renewal;
+use okapifs_runtime::net::rpc::{BindError, Listener};
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::system::disk;
+use okapifs_runtime::system::lock::{DirLock, LockError, Turns};
+use okapifs_runtime::system::{Node, node, raise_descriptor_limit};
+use okapifs_runtime::task;
 
-pub(crate) use super::member::JoinError;
+pub use super::member::JoinError;
 
 /// A server's configuration.
-pub(crate) struct Config {
+pub struct Config {
     /// The server's directory, which must exist.
     pub dir: PathBuf,
     /// The `HOST:PORT` to listen on. Port 0 selects any free port.
@@ -69,7 +69,7 @@ pub(crate) struct Config {
 
 /// The reason why a server failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RunError {
+pub enum RunError {
     /// Another process has locked the directory.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -90,7 +90,7 @@ pub(crate) enum RunError {
 /// Runs a server until `shutdown` becomes true. `ready` is called once, when it serves reads and is
 /// registered with the monitors. It waits for the monitors as long as it takes, but not for the
 /// scan.
-pub(crate) async fn run(
+pub async fn run(
     config: Config,
     ready: impl FnOnce(SocketAddr, ServerId) + Send,
     shutdown: watch::Receiver<bool>,

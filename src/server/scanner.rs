@@ -16,9 +16,9 @@ use tokio::time::timeout;
 
 use super::shared::Shared;
 use super::store::{DiskState, Scan};
-use crate::env::knob;
-use crate::env::worker::{self, Event, Next, Queue};
-use crate::wire::scan::{ScanProgress, ScanStage};
+use okapifs_protocol::wire::scan::{ScanProgress, ScanStage};
+use okapifs_runtime::knob;
+use okapifs_runtime::worker::{self, Event, Next, Queue};
 
 /// How long the registration waits for the packs and the directories. A server with little data
 /// then appears as scanning for only a moment.

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::env::sometimes;
+use okapifs_runtime::sometimes;
 
 /// How long after a small put the next one is expected. Meanwhile, the program may be waiting for
 /// the disk of another server.

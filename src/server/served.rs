@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::env::clock::Clock;
+use okapifs_runtime::clock::Clock;
 
 /// The server counts as busy for this long after the last call.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
@@ -96,9 +96,9 @@ impl Drop for Call<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::ms;
-    use crate::env::sim::ManualClock;
-    use crate::types::Timestamp;
+    use okapifs_protocol::types::Timestamp;
+    use okapifs_runtime::fixtures::ms;
+    use okapifs_runtime::sim::ManualClock;
 
     #[test]
     fn a_pause_between_two_calls_is_not_idleness() {

@@ -14,13 +14,13 @@ use super::shared::Shared;
 use super::store::DiskState;
 use super::unsent::{Unsent, hold};
 use super::workers::{Panicked, Workers};
-use crate::crypto::{Identity, Role};
-use crate::env::system::recovery::adopt;
-use crate::env::system::rpc;
-use crate::env::{is_small, task};
-use crate::types::{Operation, SessionId, StripeId};
-use crate::wire::shards::{Refusal, Request, Response, ShardId, Verdict};
-use crate::wire::{decode, encode, recovery};
+use okapifs_protocol::crypto::{Identity, Role};
+use okapifs_protocol::types::{Operation, SessionId, StripeId};
+use okapifs_protocol::wire::shards::{Refusal, Request, Response, ShardId, Verdict};
+use okapifs_protocol::wire::{decode, encode, recovery};
+use okapifs_runtime::net::recovery::adopt;
+use okapifs_runtime::net::rpc;
+use okapifs_runtime::{is_small, task};
 
 /// The maximum number of shards in one [`Request::Verify`].
 const VERIFY_MAX: usize = 4096;
@@ -308,20 +308,20 @@ mod tests {
     use parking_lot::{Mutex, RwLock};
 
     use super::*;
-    use crate::codec::shard::build;
-    use crate::crypto::{Authority, Credentials};
-    use crate::env::clock::Clock;
-    use crate::env::fixtures::{ident, shard};
-    use crate::env::sim::ManualClock;
-    use crate::env::sim::disk::SimDisk;
-    use crate::server::admission::Admission;
-    use crate::server::backup::reporter::Reporter;
-    use crate::server::membership::Member;
-    use crate::server::store::Store;
-    use crate::server::throttle::Throttle;
-    use crate::types::{
+    use crate::admission::Admission;
+    use crate::backup::reporter::Reporter;
+    use crate::membership::Member;
+    use crate::store::Store;
+    use crate::throttle::Throttle;
+    use okapifs_protocol::codec::shard::build;
+    use okapifs_protocol::crypto::{Authority, Credentials};
+    use okapifs_protocol::types::{
         ClusterId, Codec, Epoch, ServerId, SignedTicket, Ticket, TicketKey, Timestamp,
     };
+    use okapifs_runtime::clock::Clock;
+    use okapifs_runtime::fixtures::{ident, shard};
+    use okapifs_runtime::sim::ManualClock;
+    use okapifs_runtime::sim::disk::SimDisk;
 
     const CLUSTER: ClusterId = ClusterId(1);
     const KEY: TicketKey = TicketKey([7; 32]);

@@ -13,13 +13,13 @@ use super::throttle::Throttle;
 use super::unlisted::UnlistedPuts;
 use super::watchdog::DiskVerdict;
 use super::witness::{Witness, WitnessFile};
-use crate::crypto::Credentials;
-use crate::env::clock::Clock;
-use crate::types::{OpSeq, RecoveryNotice};
-use crate::wire::servers::Scrubbed;
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::{OpSeq, RecoveryNotice};
+use okapifs_protocol::wire::servers::Scrubbed;
+use okapifs_runtime::clock::Clock;
 
 /// Counts the servers on a filesystem, including the caller.
-pub(crate) type Sharers = Arc<dyn Fn() -> u64 + Send + Sync>;
+pub type Sharers = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 pub(super) struct Shared {
     pub(super) store: Store,

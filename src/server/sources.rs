@@ -11,11 +11,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::crypto::{Credentials, Role};
-use crate::env::system::rpc::Connection;
-use crate::types::{Incarnation, Operation, ServerId, SignedTicket, StripeId, TICKET_LIFE};
-use crate::wire::shards::{Request, Response, ShardId};
-use crate::wire::{decode, encode};
+use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::{
+    Incarnation, Operation, ServerId, SignedTicket, StripeId, TICKET_LIFE,
+};
+use okapifs_protocol::wire::shards::{Request, Response, ShardId};
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::net::rpc::Connection;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for an urgent read of a whole shard.

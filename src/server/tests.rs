@@ -15,20 +15,22 @@ use tokio::task::JoinHandle;
 
 use super::store::Store;
 use super::*;
-use crate::codec::shard::{StripeIdent, build};
-use crate::crypto::{Authority, Role};
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::fixtures::{ident, issue, shard};
-use crate::env::system::disk::SystemDisk;
-use crate::env::system::rpc::{Answer, Caller, Connection, Listener, Service};
-use crate::types::{
+use okapifs_protocol::codec::shard::{StripeIdent, build};
+use okapifs_protocol::crypto::{Authority, Role};
+use okapifs_protocol::types::{
     ClusterId, Codec, Epoch, Incarnation, OpSeq, Operation, ServerId, SessionId, ShardIndex,
     StripeId, Ticket, TicketKey, Timestamp,
 };
-use crate::wire::backup::{Mark, Part, Progress, Turn};
-use crate::wire::servers::{Compared, Heartbeat, HeartbeatReply, Listing, Registered, Restores};
-use crate::wire::shards::{Refusal, Request, Response, ShardId};
-use crate::wire::{decode, encode, metadata};
+use okapifs_protocol::wire::backup::{Mark, Part, Progress, Turn};
+use okapifs_protocol::wire::servers::{
+    Compared, Heartbeat, HeartbeatReply, Listing, Registered, Restores,
+};
+use okapifs_protocol::wire::shards::{Refusal, Request, Response, ShardId};
+use okapifs_protocol::wire::{decode, encode, metadata};
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_runtime::fixtures::{ident, issue, shard};
+use okapifs_runtime::net::rpc::{Answer, Caller, Connection, Listener, Service};
+use okapifs_runtime::system::disk::SystemDisk;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CLUSTER: ClusterId = ClusterId(0xabc);

@@ -26,9 +26,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 
 use super::served::{Call, Served};
-use crate::env::clock::Clock;
-use crate::env::system::lock::{Turn, Turns};
-use crate::env::task;
+use okapifs_runtime::clock::Clock;
+use okapifs_runtime::system::lock::{Turn, Turns};
+use okapifs_runtime::task;
 
 /// How often the throttle checks whether clients are still active, and whether the other servers on
 /// this filesystem have finished their rest.
@@ -168,8 +168,8 @@ mod tests {
     use futures::poll;
 
     use super::*;
-    use crate::env::sim::ManualClock;
-    use crate::types::Timestamp;
+    use okapifs_protocol::types::Timestamp;
+    use okapifs_runtime::sim::ManualClock;
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -12,9 +12,9 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::types::StripeId;
-use crate::wire::servers::Listing;
-use crate::wire::shards::ShardId;
+use okapifs_protocol::types::StripeId;
+use okapifs_protocol::wire::servers::Listing;
+use okapifs_protocol::wire::shards::ShardId;
 
 /// How often the server lists the shards that no listing has covered.
 const ROUND_INTERVAL: Duration = Duration::from_secs(30);
@@ -61,7 +61,7 @@ impl UnlistedPuts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::shard;
+    use okapifs_runtime::fixtures::shard;
 
     fn list(unlisted: &mut UnlistedPuts, now: Duration) -> Vec<(u64, u64)> {
         let mut listed = Vec::new();

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::types::limits::{BLOCK, STRIPE_BYTES_MAX};
+use okapifs_protocol::types::limits::{BLOCK, STRIPE_BYTES_MAX};
 
 /// How much may be read for one connection and not yet sent, in bytes.
 const UNSENT_BYTES_MAX: usize = 64 << 20;

@@ -21,9 +21,9 @@ use std::time::Duration;
 
 use super::store::Store;
 use super::store::notes::{self, sealed, unsealed};
-use crate::env::disk::{Disk, retry_read};
-use crate::env::random::{Random, SystemRandom};
-use crate::types::{Incarnation, OpSeq};
+use okapifs_protocol::types::{Incarnation, OpSeq};
+use okapifs_runtime::disk::{Disk, retry_read};
+use okapifs_runtime::random::{Random, SystemRandom};
 
 const PATH: &str = "witness";
 /// The prefix of the notes that could not be read. A random number follows.
@@ -139,8 +139,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::env::sim::disk::SimDisk;
-    use crate::types::ClusterId;
+    use okapifs_protocol::types::ClusterId;
+    use okapifs_runtime::sim::disk::SimDisk;
 
     #[test]
     fn an_unreadable_note_counts_again_when_the_error_has_passed() {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
 
-use crate::env::system::panics::contain;
-use crate::env::task;
+use okapifs_runtime::system::panics::contain;
+use okapifs_runtime::task;
 
 /// A thread exits after it has been idle for this long.
 const IDLE: Duration = Duration::from_secs(1);

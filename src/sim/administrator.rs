@@ -6,15 +6,15 @@ use anyhow::ensure;
 use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::Cluster;
-use crate::monitor::namespace::query;
-use crate::monitor::namespace::records::MonitorState;
-use crate::tools::admin::duties;
-use crate::tools::admin::fleet::Fleet;
-use crate::tools::admin::machines::{self, Intent};
-use crate::types::{
+use okapifs_monitor::namespace::query;
+use okapifs_monitor::namespace::records::MonitorState;
+use okapifs_protocol::types::{
     ServerChanges, ServerDuty, ServerState, StorageClass, VolumeChanges, VolumeEntry,
 };
-use crate::wire::admin::Request;
+use okapifs_protocol::wire::admin::Request;
+use okapifs_tools::admin::duties;
+use okapifs_tools::admin::fleet::Fleet;
+use okapifs_tools::admin::machines::{self, Intent};
 
 /// Gives a class to these servers, and then to all volumes.
 pub(super) async fn set_class(cluster: &Cluster, servers: &[String], class: StorageClass) {

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use crate::env::sim::run;
+use okapifs_runtime::sim::run;
 
 /// The kinds of promises that a run can break.
 #[derive(Clone, Copy, Debug)]

@@ -11,21 +11,21 @@ use tokio::time::{Instant, sleep};
 use super::checker::Checker;
 use super::cluster::{Cluster, Host, Mount};
 use super::overdue::Overdue;
-use crate::client::Fs;
-use crate::env::random::Random;
-use crate::env::sim::world;
-use crate::monitor::counted::View;
-use crate::monitor::namespace::query::{self, Exposure, Figures, Outage, ShardCounts};
-use crate::monitor::namespace::{check, courtesy};
-use crate::monitor::store::{Read, prefix_end};
-use crate::server::store::Store;
-use crate::tools::admin::payload;
-use crate::types::{
+use okapifs_client::Fs;
+use okapifs_monitor::counted::View;
+use okapifs_monitor::namespace::query::{self, Exposure, Figures, Outage, ShardCounts};
+use okapifs_monitor::namespace::{check, courtesy};
+use okapifs_monitor::store::{Read, prefix_end};
+use okapifs_protocol::types::{
     Errno, FileKind, Ino, Levels, ServerId, ServerState, ShardIndex, ShardPlace, StripeId,
     StripeRecord,
 };
-use crate::wire::admin::{Request, Response};
-use crate::wire::shards::{ShardId, Verdict};
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::shards::{ShardId, Verdict};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::world;
+use okapifs_server::store::Store;
+use okapifs_tools::admin::payload;
 
 /// How long the cluster may take for each step of coming to rest.
 const REST_TIMEOUT: Duration = Duration::from_secs(600);

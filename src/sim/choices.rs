@@ -1,7 +1,7 @@
 //! The random choices from which plans and programs are drawn.
 
-use crate::env::random::Random;
-use crate::env::sim::{DiskErrors, SeededRandom};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::{DiskErrors, SeededRandom};
 
 pub(super) fn pick<T: Clone>(random: &SeededRandom, choices: &[T]) -> T {
     choices[random.below(choices.len() as u64) as usize].clone()

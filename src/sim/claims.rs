@@ -19,15 +19,17 @@ use super::checker::Checker;
 use super::choices::pick;
 use super::cluster::{Cluster, Host};
 use super::observer::Tree;
-use crate::client::fs::{Caller, NewInode, OpenMode, Place};
-use crate::client::{Config, Fs, MemoryBudget, View};
-use crate::env::random::Random;
-use crate::env::sim::process::Process;
-use crate::env::sim::world;
-use crate::host::config::find;
-use crate::tools::admin::payload;
-use crate::types::{Errno, FileKind, Ino, Timestamp};
-use crate::wire::claims::{Change, Hold, MOUNTS_DIR, NewVolume, Request, Response, Volume};
+use okapifs_client::fs::{Caller, NewInode, OpenMode, Place};
+use okapifs_client::{Config, Fs, MemoryBudget, View};
+use okapifs_config::find;
+use okapifs_protocol::types::{Errno, FileKind, Ino, Timestamp};
+use okapifs_protocol::wire::claims::{
+    Change, Hold, MOUNTS_DIR, NewVolume, Request, Response, Volume,
+};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::process::Process;
+use okapifs_runtime::sim::world;
+use okapifs_tools::admin::payload;
 
 const CLAIM: &str = "default/claim";
 pub(super) const WRITE: OpenMode =

@@ -7,13 +7,13 @@ use std::path::Path;
 
 use bincode::Decode;
 
-use crate::env::sim::reached::{fields, option_name, variant_name};
-use crate::node::mount::options;
-use crate::types::{ClientPolicy, ServerChanges, VolumeChanges};
-use crate::wire::deferred_ops::DeferredOp;
-use crate::wire::mutations::{Op, RenameMode};
-use crate::wire::queries::Query;
-use crate::wire::{admin, claims, containers, formats, mirrors, trust};
+use okapifs_mount::options;
+use okapifs_protocol::types::{ClientPolicy, ServerChanges, VolumeChanges};
+use okapifs_protocol::wire::deferred_ops::DeferredOp;
+use okapifs_protocol::wire::mutations::{Op, RenameMode};
+use okapifs_protocol::wire::queries::Query;
+use okapifs_protocol::wire::{admin, claims, containers, formats, mirrors, trust};
+use okapifs_runtime::sim::reached::{fields, option_name, variant_name};
 
 /// Returns the names that a long search must reach.
 pub(super) fn drawn() -> impl Iterator<Item = &'static str> {
@@ -80,7 +80,7 @@ fn the_table_lists_every_request_setting_and_option_once() {
 
 #[test]
 fn the_tests_that_the_table_names_exist() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     let sources = ["src", "tests/system"].map(|dir| read_sources(&root.join(dir))).concat();
     let functions = Vec::from_iter(sources.split("fn ").filter_map(|rest| rest.split('(').next()));
     let mut unknown = Vec::from_iter(table().filter_map(|(_, test)| test));

@@ -11,13 +11,13 @@ use tokio::sync::oneshot;
 
 use super::checker::Checker;
 use super::handover::Serving;
-use crate::client::fs::{Caller, Handle, OpenMode, Place};
-use crate::client::journal::Journal;
-use crate::client::journal::requests::{Poisonous, RESENT};
-use crate::client::{Fs, SessionRow};
-use crate::env::may_be_killed;
-use crate::env::sim::process::Process;
-use crate::types::{Errno, Ino, SessionId};
+use okapifs_client::fs::{Caller, Handle, OpenMode, Place};
+use okapifs_client::journal::Journal;
+use okapifs_client::journal::requests::{Poisonous, RESENT};
+use okapifs_client::{Fs, SessionRow};
+use okapifs_protocol::types::{Errno, Ino, SessionId};
+use okapifs_runtime::may_be_killed;
+use okapifs_runtime::sim::process::Process;
 
 /// The descriptors that the keeper holds.
 pub(super) struct Kept {

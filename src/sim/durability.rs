@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use super::checker::Checker;
-use crate::env::sim::disk::SimDisk;
-use crate::monitor::raft::{audit, offline};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{MonitorId, Position};
+use okapifs_monitor::raft::{audit, offline};
+use okapifs_monitor::store::{Read, StoreError};
+use okapifs_protocol::types::{MonitorId, Position};
+use okapifs_runtime::sim::disk::SimDisk;
 
 /// An operating system process runs at most one simulation.
 static WATCH: Mutex<Option<Watch>> = Mutex::new(None);

@@ -14,17 +14,17 @@ use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::{Cluster, Host, Mount};
 use super::kernel::Eviction;
-use crate::env::disk::{Access, Disk};
-use crate::env::random::Random;
-use crate::env::sim::disk::SimDisk;
-use crate::env::sim::net::Flaw;
-use crate::env::sim::process::Process;
-use crate::env::sim::run::HOME;
-use crate::env::sim::{DiskErrors, world};
-use crate::server::store::HEADS;
-use crate::tools::admin::duties;
-use crate::types::{ClientPolicy, ServerDuty, StorageClass};
-use crate::wire::trust;
+use okapifs_protocol::types::{ClientPolicy, ServerDuty, StorageClass};
+use okapifs_protocol::wire::trust;
+use okapifs_runtime::disk::{Access, Disk};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::disk::SimDisk;
+use okapifs_runtime::sim::net::Flaw;
+use okapifs_runtime::sim::process::Process;
+use okapifs_runtime::sim::run::HOME;
+use okapifs_runtime::sim::{DiskErrors, world};
+use okapifs_server::store::HEADS;
+use okapifs_tools::admin::duties;
 
 /// In a plan, these stand for the latest leader, for another monitor, and for the machine that has
 /// reached the mark.

@@ -13,14 +13,14 @@ use tokio::time::sleep;
 
 use super::crash::Kept;
 use super::kernel::SimKernel;
-use crate::client::Fs;
-use crate::client::fs::Frozen;
-use crate::client::journal::{Dump, Duty};
-use crate::env::random::Random;
-use crate::env::sim::process::Process;
-use crate::env::sim::world;
-use crate::env::{is_killed, sometimes};
-use crate::wire::{decode_unbounded, encode_unbounded};
+use okapifs_client::Fs;
+use okapifs_client::fs::Frozen;
+use okapifs_client::journal::{Dump, Duty};
+use okapifs_protocol::wire::{decode_unbounded, encode_unbounded};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::process::Process;
+use okapifs_runtime::sim::world;
+use okapifs_runtime::{is_killed, sometimes};
 
 /// How long calls are held back for each step of an attempt.
 const PAUSE_MAX: Duration = Duration::from_secs(2);

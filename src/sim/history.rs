@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep};
 use super::checker::Checker;
 use super::cluster::{Cluster, Mount};
 use super::crash::Thread;
-use crate::client::Fs;
-use crate::env::sim::marks::{DATA_PARKED, NAME_LOST, RECONNECTS};
-use crate::env::sim::run::now;
-use crate::env::sim::world;
-use crate::types::{Errno, SessionId};
+use okapifs_client::Fs;
+use okapifs_protocol::types::{Errno, SessionId};
+use okapifs_runtime::sim::marks::{DATA_PARKED, NAME_LOST, RECONNECTS};
+use okapifs_runtime::sim::run::now;
+use okapifs_runtime::sim::world;
 
 /// How many lines of the history a failure shows.
 const LINES_SHOWN: usize = 40;

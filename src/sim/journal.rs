@@ -4,10 +4,10 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::checker::Checker;
 use super::handover::Serving;
-use crate::client::Fs;
-use crate::client::journal::audit::Audit;
-use crate::env::is_killed;
-use crate::env::sim::{marks, process};
+use okapifs_client::Fs;
+use okapifs_client::journal::audit::Audit;
+use okapifs_runtime::is_killed;
+use okapifs_runtime::sim::{marks, process};
 
 /// A mount with more rows and files than this skips audits in proportion, so that the cost of a run
 /// does not grow with the square of its size.

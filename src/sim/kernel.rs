@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::client::{Fs, Kernel, Stale};
-use crate::types::{Attr, Errno, Ino};
+use okapifs_client::{Fs, Kernel, Stale};
+use okapifs_protocol::types::{Attr, Errno, Ino};
 
 /// An inode's attributes, or a name in a directory.
 type Key = (Ino, Option<Vec<u8>>);

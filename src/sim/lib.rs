@@ -1,5 +1,5 @@
 //! The deterministic simulator: a whole cluster in one thread, on simulated time, disks and
-//! network.
+//! network. Start reading at [`run`].
 //!
 //! A seed becomes a [`plan`]: a cluster with its [`setup`], programs that use it, and faults.
 //! [`run`] starts the real
@@ -10,10 +10,11 @@
 //! [`scenarios`] script single stories. A [`lasting`] fault is also checked before it is healed.
 //! Plans with small disks run out of [`space`].
 //!
-//! The machines are in [`crate::env::sim`]. Only fjall ([`store`]), the agent and the [`kernel`]
+//! The machines are in [`okapifs_runtime::sim`]. Only fjall ([`store`]), the agent and the [`kernel`]
 //! are replaced. `CONTRIBUTING.md` explains how to run seeds and read a failure, and
 //! `docs/internals/reliability.md` lists what the simulator checks and what it cannot see.
 
+#![cfg(test)]
 #![allow(clippy::print_stdout, reason = "a run reports to the process that started it")]
 
 mod administrator;
@@ -45,8 +46,10 @@ mod space;
 mod store;
 mod tiers;
 
-use crate::env::system::allocator::Allocator;
+use okapifs_runtime::system::allocator::Allocator;
 
 /// The tests use the program's allocator, because a run spent a tenth of its time in malloc.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
+
+okapifs_runtime::interpose_libc!();

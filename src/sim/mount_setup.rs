@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::client::{MemoryBudget, View};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::node::mount::options::Options;
-use crate::types::limits::SNAPDIR;
-use crate::types::{ClientPolicy, IdRange};
+use okapifs_client::{MemoryBudget, View};
+use okapifs_mount::options::Options;
+use okapifs_protocol::types::limits::SNAPDIR;
+use okapifs_protocol::types::{ClientPolicy, IdRange};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
 
 /// The subtree of the restricted clients.
 pub(super) const HOME: &str = "home";

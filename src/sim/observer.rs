@@ -13,15 +13,15 @@ use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
 use super::cluster::{Cluster, Mount};
-use crate::monitor::namespace::query;
-use crate::monitor::store::Read;
-use crate::tools::activity;
-use crate::tools::activity::who::Who;
-use crate::types::{Attr, FileKind, Ino, sealed};
-use crate::wire::activity::{Grouping, Request, Scope};
-use crate::wire::feed::{Change, Cursor, Kind, Page};
-use crate::wire::path::Component;
-use crate::wire::queries::{Answer, Query};
+use okapifs_monitor::namespace::query;
+use okapifs_monitor::store::Read;
+use okapifs_protocol::types::{Attr, FileKind, Ino, sealed};
+use okapifs_protocol::wire::activity::{Grouping, Request, Scope};
+use okapifs_protocol::wire::feed::{Change, Cursor, Kind, Page};
+use okapifs_protocol::wire::path::Component;
+use okapifs_protocol::wire::queries::{Answer, Query};
+use okapifs_tools::activity;
+use okapifs_tools::activity::who::Who;
 
 /// Never returns.
 pub(super) async fn run(cluster: &Cluster, home: Ino, machine: Option<&str>) {

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::checker::Checker;
-use crate::types::{ServerDuty, ServerId, ServerState, StripeId, StripeRecord};
-use crate::wire::admin::Status;
+use okapifs_protocol::types::{ServerDuty, ServerId, ServerState, StripeId, StripeRecord};
+use okapifs_protocol::wire::admin::Status;
 
 /// A shard may wait this many checks without an explanation. That is two minutes, or four passes.
 const CHECKS_MAX: u32 = 60;

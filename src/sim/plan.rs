@@ -20,14 +20,14 @@ use super::lasting::Lasting;
 use super::mount_setup::MountSetup;
 use super::programs::Spec;
 use super::space::SmallDisks;
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::env::sim::marks::{
+use okapifs_protocol::types::Levels;
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
+use okapifs_runtime::sim::marks::{
     BORROWS_LOCKS, BUFFERED, DATA_REPLAYED, KEEPS_LOCKS, LOSES_LOCKS, MARKS, MOVES_DOWN,
     OLD_REPLIES, PLACED, REBUILT, RECONNECTS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
 };
-use crate::env::sim::net::Flaw;
-use crate::types::Levels;
+use okapifs_runtime::sim::net::Flaw;
 
 /// Faults begin within this time after the cluster is ready.
 pub(super) const FAULTS_MS: u64 = 20_000;
@@ -48,7 +48,7 @@ pub(super) struct Plan {
     /// Decides the keys, the latencies, the order of tasks and what a power cut tears.
     pub(super) seed: u64,
     pub(super) shape: Shape,
-    /// See [`crate::env::knob`].
+    /// See [`okapifs_runtime::knob`].
     pub(super) has_small_sizes: bool,
     /// How long a call may take.
     pub(super) bound_ms: Option<u64>,

@@ -15,9 +15,9 @@ use super::history::History;
 use super::plan::{FAULTS_MS, Plan, Timed};
 use super::programs::{Program, Spec};
 use super::{administrator, observer, setup, space, tiers};
-use crate::env::sim::run::{enter, simulate_as};
-use crate::env::sim::{marks, world};
-use crate::types::{Ino, scale};
+use okapifs_protocol::types::{Ino, scale};
+use okapifs_runtime::sim::run::{enter, simulate_as};
+use okapifs_runtime::sim::{marks, world};
 
 /// How long calls may still take once all faults are healed.
 const LIVENESS: Duration = Duration::from_secs(60);

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 
 use super::coverage;
 use super::plan::Plan;
-use crate::env::sim::marks::{self, REACHED};
-use crate::env::sim::run::{INPUT_VARIABLE, Outcome, in_child, input, is_child, seeds_in};
+use okapifs_runtime::sim::marks::{self, REACHED};
+use okapifs_runtime::sim::run::{INPUT_VARIABLE, Outcome, in_child, input, is_child, seeds_in};
 
 /// The seeds that `cargo test` runs.
 const USUAL_SEEDS: Range<u64> = 0..4;
@@ -146,7 +146,7 @@ fn try_plan(plan: &Plan) -> Outcome {
 
 fn run(plan: &Plan) -> Outcome {
     let json = serde_json::to_string(plan).expect("it is plain data");
-    in_child("sim::search::random_plans_keep_every_promise", &json)
+    in_child("search::random_plans_keep_every_promise", &json)
 }
 
 /// Drops faults and programs, one at a time, as long as the same checker still fails.

@@ -12,18 +12,18 @@ use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::{Cluster, Host};
 use super::mount_setup::{HOME, MountSetup};
-use crate::client::Fs;
-use crate::client::fs::{Caller, NewInode};
-use crate::env::random::Random;
-use crate::env::sim::{SeededRandom, world};
-use crate::host::config::{ClientFile, ConfigFile, find};
-use crate::node::join;
-use crate::tools::admin::tokens;
-use crate::types::{
+use okapifs_client::Fs;
+use okapifs_client::fs::{Caller, NewInode};
+use okapifs_config::{ClientFile, ConfigFile, find};
+use okapifs_node::join;
+use okapifs_protocol::types::{
     FileKind, Ino, Limit, MonitorGrant, Sealing, TokenGrant, TokenRole, VolumeChanges,
 };
-use crate::wire::admin::Request;
-use crate::wire::trust::Terms;
+use okapifs_protocol::wire::admin::Request;
+use okapifs_protocol::wire::trust::Terms;
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::{SeededRandom, world};
+use okapifs_tools::admin::tokens;
 
 #[derive(Clone, Copy, Default, Debug, Serialize, Deserialize)]
 pub(super) struct VolumeSetup {

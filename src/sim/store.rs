@@ -4,10 +4,10 @@ use parking_lot::Mutex;
 
 use super::checker::Checker;
 use super::durability;
-use crate::env::random::Random;
-use crate::monitor::namespace::check::rewrites::{lost_parity, moved_up};
-use crate::monitor::store::memory::MemoryStore;
-use crate::monitor::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError, prefix_end};
+use okapifs_monitor::namespace::check::rewrites::{lost_parity, moved_up};
+use okapifs_monitor::store::memory::MemoryStore;
+use okapifs_monitor::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError, prefix_end};
+use okapifs_runtime::random::Random;
 
 #[derive(Default)]
 pub(super) struct SimStore {

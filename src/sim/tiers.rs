@@ -10,14 +10,14 @@ use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::{Cluster, Shape};
 use super::faults::{Fault, Kind};
-use crate::env::is_small;
-use crate::env::sim::marks::MOVES_DOWN;
-use crate::env::sim::world;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{ConfigFile, ServerFile};
-use crate::monitor::namespace::query;
-use crate::types::StorageClass;
-use crate::types::limits::BLOCK;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{ConfigFile, ServerFile};
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::StorageClass;
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_runtime::is_small;
+use okapifs_runtime::sim::marks::MOVES_DOWN;
+use okapifs_runtime::sim::world;
 
 /// Longer than the leader's pause before it repeats a move.
 const QUIET_TIME: Duration = Duration::from_secs(7);

@@ -3,7 +3,7 @@
 use jiff::{Span, SpanRelativeTo, Unit};
 
 use super::words;
-use crate::wire::admin::counted;
+use okapifs_protocol::wire::admin::counted;
 
 const DAY_S: u64 = 24 * 60 * 60;
 
@@ -17,13 +17,13 @@ pub(crate) fn span(text: &str) -> Option<Span> {
 }
 
 /// Reads a duration in seconds, which is also the unit of a bare number. `off` is 0.
-pub(crate) fn seconds(text: &str) -> Result<u64, String> {
+pub fn seconds(text: &str) -> Result<u64, String> {
     in_seconds(text, 1)
         .ok_or_else(|| format!("{text:?} is not a duration: write 90s, 15m, 2h or 7d"))
 }
 
 /// Reads a duration in days, which is also the unit of a bare number. `off` is 0.
-pub(crate) fn days(text: &str) -> Result<u32, String> {
+pub fn days(text: &str) -> Result<u32, String> {
     let seconds = in_seconds(text, DAY_S).filter(|seconds| seconds.is_multiple_of(DAY_S));
     seconds.and_then(|seconds| u32::try_from(seconds / DAY_S).ok()).ok_or_else(|| {
         format!("{text:?} is not a whole number of days: write 30d, 2 weeks, 6 months or off")
@@ -31,7 +31,7 @@ pub(crate) fn days(text: &str) -> Result<u32, String> {
 }
 
 /// Prints a duration without rounding it.
-pub(crate) fn exact(mut seconds: u64) -> String {
+pub fn exact(mut seconds: u64) -> String {
     let mut parts = Vec::new();
     for (unit_s, unit) in [(DAY_S, "day"), (3600, "hour"), (60, "minute"), (1, "second")] {
         parts.extend((seconds >= unit_s).then(|| counted(seconds / unit_s, unit)));
@@ -57,7 +57,7 @@ fn in_seconds(text: &str, bare_unit_s: u64) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::text::print;
+    use crate::print;
 
     #[test]
     fn durations_are_read_as_people_type_them() {

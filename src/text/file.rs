@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 const BYTES_MAX: usize = 256 << 10;
 
 /// Returns the text with `\n` as line ending. It may be a secret, so no copy stays in freed memory.
-pub(crate) fn read(path: &Path) -> anyhow::Result<Zeroizing<String>> {
+pub fn read(path: &Path) -> anyhow::Result<Zeroizing<String>> {
     let mut bytes = Zeroizing::new(Vec::with_capacity(BYTES_MAX + 1));
     File::open(path)
         .and_then(|file| file.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
@@ -25,7 +25,7 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Zeroizing<String>> {
 
 /// Reads a TOML file. Lines pasted from a web page or a word processor have no-break spaces and
 /// curly quotes; they are replaced only if that turns an invalid file into a valid one.
-pub(crate) fn read_toml(path: &Path) -> anyhow::Result<String> {
+pub fn read_toml(path: &Path) -> anyhow::Result<String> {
     let text = read(path)?;
     let plain = text.replace(['\u{a0}', '\u{202f}'], " ").replace(['“', '”', '„'], "\"");
     let is_valid = |text: &str| text.parse::<toml::Table>().is_ok();

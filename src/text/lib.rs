@@ -1,10 +1,12 @@
 //! Text that people read and write: lines, tables, sizes, times and text files.
+//!
+//! All output of the commands goes through [`mod@print`], so start reading there.
 
-pub(crate) mod duration;
-pub(crate) mod file;
-pub(crate) mod path;
-pub(crate) mod print;
-pub(crate) mod size;
-pub(crate) mod volume;
-pub(crate) mod when;
-pub(crate) mod words;
+pub mod duration;
+pub mod file;
+pub mod path;
+pub mod print;
+pub mod size;
+pub mod volume;
+pub mod when;
+pub mod words;

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 /// Returns a plain path as it is. Any other is put in double quotes, with escapes such as `\n`,
 /// `\u{202e}` and, for a byte that is not UTF-8, `\xFF`.
-pub(crate) fn quoted(path: &Path) -> String {
+pub fn quoted(path: &Path) -> String {
     let escaped = format!("{path:?}");
     match path.to_str() {
         Some("") => ".".to_owned(),
@@ -19,7 +19,7 @@ pub(crate) fn quoted(path: &Path) -> String {
 }
 
 /// Reverses [`quoted`].
-pub(crate) fn unquoted(text: &str) -> Option<PathBuf> {
+pub fn unquoted(text: &str) -> Option<PathBuf> {
     let Some(inner) = text.strip_prefix('"') else { return Some(text.into()) };
     let (mut chars, mut bytes) = (inner.strip_suffix('"')?.chars(), Vec::new());
     while let Some(first) = chars.next() {
@@ -46,7 +46,7 @@ pub(crate) fn unquoted(text: &str) -> Option<PathBuf> {
 
 /// Adds a path to a JSON object. JSON has no strings of bytes, so a path that is not UTF-8 is also
 /// added in hex, as `FIELD_hex`.
-pub(crate) fn insert(object: &mut Value, field: &str, path: &Path) {
+pub fn insert(object: &mut Value, field: &str, path: &Path) {
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
     object[field] = path.to_string_lossy().into();
     if path.to_str().is_none() {

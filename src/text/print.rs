@@ -12,10 +12,10 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-pub(crate) use crate::wire::admin::sized as bytes;
+pub use okapifs_protocol::wire::admin::sized as bytes;
 
 /// Prints one line of a result. A closed pipe (`okapifs status | head -1`) is not an error.
-pub(crate) fn line(text: impl Display) {
+pub fn line(text: impl Display) {
     let mut out = std::io::stdout().lock();
     if let Err(error) = writeln!(out, "{text}").and_then(|()| out.flush()) {
         log::debug!("standard output is closed: {error}");
@@ -24,7 +24,7 @@ pub(crate) fn line(text: impl Display) {
 
 /// Prints a long result. A closed pipe is not an error, but any other failure is, so that a full
 /// disk cannot shorten the result unnoticed.
-pub(crate) fn all(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> anyhow::Result<()> {
+pub fn all(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> anyhow::Result<()> {
     let mut out = BufWriter::new(std::io::stdout().lock());
     let written = parts.into_iter().try_for_each(|part| out.write_all(part.as_ref()));
     match written.and_then(|()| out.flush()) {
@@ -34,19 +34,19 @@ pub(crate) fn all(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> anyhow::
 }
 
 /// Returns true if standard output has lost its reader, so that an endless command should end.
-pub(crate) fn is_closed() -> bool {
+pub fn is_closed() -> bool {
     let out = std::io::stdout();
     let errors = &mut [PollFd::new(&out, PollFlags::empty())];
     poll(errors, Some(&Timespec::default())).is_ok_and(|count| count > 0)
 }
 
 /// Prints a progress message, which is not part of the result, to standard error.
-pub(crate) fn note(text: impl Display) {
+pub fn note(text: impl Display) {
     to_stderr(&text);
 }
 
 /// Prints an error on one line. Each cause follows its consequence after a colon.
-pub(crate) fn error(error: &anyhow::Error) {
+pub fn error(error: &anyhow::Error) {
     let text = format!("{error:#}").replace('\n', " ");
     to_stderr(&format_args!("okapifs: {text}"));
 }
@@ -58,7 +58,7 @@ fn to_stderr(text: &dyn Display) {
 }
 
 /// Prints a table with aligned columns. The first row is the heading.
-pub(crate) fn table(rows: &[Vec<String>]) {
+pub fn table(rows: &[Vec<String>]) {
     for row in aligned(rows) {
         line(row);
     }
@@ -80,7 +80,7 @@ fn aligned(rows: &[Vec<String>]) -> Vec<String> {
 }
 
 /// Returns a progress bar with `total` steps. It is hidden if standard error is not a terminal.
-pub(crate) fn progress(total: u64, what: &str) -> ProgressBar {
+pub fn progress(total: u64, what: &str) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len} {eta}")
         .expect("the template is well-formed");
     let bar = ProgressBar::new(total).with_style(style);
@@ -89,7 +89,7 @@ pub(crate) fn progress(total: u64, what: &str) -> ProgressBar {
 }
 
 /// Returns a progress bar for `total` bytes.
-pub(crate) fn progress_of_bytes(total: u64, what: &str) -> ProgressBar {
+pub fn progress_of_bytes(total: u64, what: &str) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes} {eta}")
         .expect("the template is well-formed");
     progress(total, what).with_style(style)
@@ -97,13 +97,13 @@ pub(crate) fn progress_of_bytes(total: u64, what: &str) -> ProgressBar {
 
 /// A line on standard error that shows how far a long job is, and disappears when it is dropped.
 /// Where standard error is not a terminal, a new line is printed every ten seconds instead.
-pub(crate) struct Status {
+pub struct Status {
     line: ProgressBar,
     due: Mutex<Instant>,
 }
 
 impl Status {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         let line = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
         Self { due: Mutex::new(Instant::now() + Self::interval(&line)), line }
     }
@@ -113,7 +113,7 @@ impl Status {
     }
 
     /// Cheap enough to call for every file.
-    pub(crate) fn show(&self, text: impl Display) {
+    pub fn show(&self, text: impl Display) {
         let (mut due, now) = (self.due.lock(), Instant::now());
         if now >= *due {
             *due = now + Self::interval(&self.line);
@@ -123,7 +123,7 @@ impl Status {
 }
 
 /// Formats a duration for people: `3 minutes`.
-pub(crate) fn seconds(count: u64) -> String {
+pub fn seconds(count: u64) -> String {
     indicatif::HumanDuration(Duration::from_secs(count)).to_string()
 }
 

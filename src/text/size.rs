@@ -19,7 +19,7 @@ const PREFIXES: [[&str; 2]; 6] = [
 const SEPARATORS: [char; 4] = ['_', ' ', '\'', '’'];
 
 /// Reads a size in bytes, rounded down.
-pub(crate) fn parse(text: &str) -> Result<u64, String> {
+pub fn parse(text: &str) -> Result<u64, String> {
     let tidy = words::tidy(text);
     let (number, unit) = split(&tidy);
     let explain = || {
@@ -35,7 +35,7 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
 }
 
 /// Reads a number of things: `1000000`, `1,000,000`, `1M` or `500k`.
-pub(crate) fn count(text: &str) -> Result<u64, String> {
+pub fn count(text: &str) -> Result<u64, String> {
     let tidy = words::tidy(text);
     let (number, unit) = split(&tidy);
     let power = ["", "k", "m", "g"].iter().position(|known| unit.eq_ignore_ascii_case(known));
@@ -124,8 +124,8 @@ fn factor(unit: &str) -> Option<u128> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::random::Random;
-    use crate::env::sim::SeededRandom;
+    use okapifs_runtime::random::Random;
+    use okapifs_runtime::sim::SeededRandom;
 
     #[test]
     fn sizes_are_read_as_people_write_them() {
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn printed_sizes_are_read_back() {
         for bytes in [0, 1, 1023, 1536, 3 << 29, 5 << 50] {
-            assert_eq!(parse(&crate::host::text::print::bytes(bytes)), Ok(bytes));
+            assert_eq!(parse(&crate::print::bytes(bytes)), Ok(bytes));
         }
     }
 

@@ -1,23 +1,23 @@
 //! Parses the settings of a volume, for `okapifs volume` and for container engines.
 
 use super::{duration, size, words};
-use crate::types::{Limit, StorageClass};
+use okapifs_protocol::types::{Limit, StorageClass};
 
-pub(crate) fn bytes(text: &str) -> Result<Limit, String> {
+pub fn bytes(text: &str) -> Result<Limit, String> {
     if words::is_unlimited(text) { Ok(Limit::None) } else { size::parse(text).map(Limit::AtMost) }
 }
 
-pub(crate) fn files(text: &str) -> Result<Limit, String> {
+pub fn files(text: &str) -> Result<Limit, String> {
     if words::is_unlimited(text) { Ok(Limit::None) } else { size::count(text).map(Limit::AtMost) }
 }
 
-pub(crate) fn days(text: &str) -> Result<u32, String> {
+pub fn days(text: &str) -> Result<u32, String> {
     let days = Some(duration::days(text)?).filter(|days| *days <= 3650);
     days.ok_or_else(|| "history is kept for ten years at most: write 3650d or less".to_owned())
 }
 
 /// `volume list` prints `any` for a volume without a class.
-pub(crate) fn class(text: &str) -> Result<StorageClass, String> {
+pub fn class(text: &str) -> Result<StorageClass, String> {
     match words::tidy(text).to_lowercase().as_str() {
         "any" => Ok(StorageClass::NONE),
         name => name.parse(),

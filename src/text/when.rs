@@ -12,14 +12,14 @@ use jiff::tz::{Offset, TimeZone};
 use jiff::{Timestamp, ToSpan, Zoned};
 
 use super::{duration, words};
-use crate::env::clock::{LOCAL_FORMAT, local};
+use okapifs_runtime::clock::{LOCAL_FORMAT, local};
 
 const WEEKDAYS: &str = "monday tuesday wednesday thursday friday saturday sunday";
 const MONTHS: &str =
     "january february march april may june july august september october november december";
 
 /// Reads `14:05`, `1pm`, `yesterday`, `2 hours ago`, or a date with or without a time and a zone.
-pub(crate) fn parse(text: &str) -> Result<SystemTime, String> {
+pub fn parse(text: &str) -> Result<SystemTime, String> {
     let now = Zoned::now();
     let time = read(text, &now)?;
     // `history` rounds times up to a second.
@@ -30,12 +30,12 @@ pub(crate) fn parse(text: &str) -> Result<SystemTime, String> {
 }
 
 /// Converts seconds since 1970 to a time.
-pub(crate) fn after_epoch(seconds: i64) -> SystemTime {
+pub fn after_epoch(seconds: i64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.try_into().unwrap_or_default())
 }
 
 /// Formats seconds since 1970 as all commands print times: local, with the offset from UTC.
-pub(crate) fn printed(seconds: i64) -> String {
+pub fn printed(seconds: i64) -> String {
     local(after_epoch(seconds))
 }
 
@@ -269,7 +269,7 @@ mod tests {
         let seconds = 1_797_786_000;
         for text in [
             &printed(seconds),
-            &crate::types::Timestamp { seconds, nanos: 0 }.to_string(),
+            &okapifs_protocol::types::Timestamp { seconds, nanos: 0 }.to_string(),
             &seconds.to_string(),
             "2026-12-20_17.00.00Z",
             "2026-12-20T17:00:00Z",

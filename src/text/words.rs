@@ -2,7 +2,7 @@
 
 /// Returns the value without the quotes, invisible characters and odd spaces that come with
 /// pasting.
-pub(crate) fn tidy(text: &str) -> String {
+pub fn tidy(text: &str) -> String {
     let is_invisible = |c| matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}');
     let dash = |c| if matches!(c, '\u{2010}'..='\u{2014}' | '\u{2212}') { '-' } else { c };
     let visible: String = text.chars().filter(|c| !is_invisible(*c)).map(dash).collect();
@@ -11,17 +11,17 @@ pub(crate) fn tidy(text: &str) -> String {
 }
 
 /// Returns true for the words that switch a setting off.
-pub(crate) fn is_off(text: &str) -> bool {
+pub fn is_off(text: &str) -> bool {
     let words = ["off", "none", "no", "never", "false", "disable", "disabled"];
     words.contains(&tidy(text).to_lowercase().as_str())
 }
 
 /// Returns true for the words that lift a limit.
-pub(crate) fn is_unlimited(text: &str) -> bool {
+pub fn is_unlimited(text: &str) -> bool {
     is_off(text) || tidy(text).eq_ignore_ascii_case("unlimited")
 }
 
-pub(crate) fn yes_or_no(text: &str) -> Result<bool, String> {
+pub fn yes_or_no(text: &str) -> Result<bool, String> {
     match tidy(text).to_lowercase().as_str() {
         "yes" | "y" | "true" | "on" | "1" => Ok(true),
         "no" | "n" | "false" | "off" | "0" => Ok(false),
@@ -30,7 +30,7 @@ pub(crate) fn yes_or_no(text: &str) -> Result<bool, String> {
 }
 
 /// Reads `50` or `50%`.
-pub(crate) fn per_cent(text: &str) -> Result<u64, String> {
+pub fn per_cent(text: &str) -> Result<u64, String> {
     let number = tidy(text).trim_end_matches(['%', ' ']).parse();
     number.map_err(|_| format!("{text:?} is not a percentage: write a whole number, as in 50"))
 }

@@ -1,4 +1,4 @@
-//! The work of the commands that inspect, back up and repair a cluster.
+//! The work of the commands that inspect, back up and repair a cluster. Start reading at [`admin`].
 //!
 //! | folder | contents |
 //! |---|---|
@@ -12,12 +12,12 @@
 //! | [`recover`] | finding the newest state after the monitors are lost, and founding a new group on it |
 //! | [`rescue`] | offline recovery of files from the servers' disks alone |
 
-pub(crate) mod activity;
-pub(crate) mod admin;
-pub(crate) mod metrics;
-pub(crate) mod mirror;
-pub(crate) mod recover;
-pub(crate) mod rescue;
-pub(crate) mod restore;
-pub(crate) mod survey;
-pub(crate) mod watch;
+pub mod activity;
+pub mod admin;
+pub mod metrics;
+pub mod mirror;
+pub mod recover;
+pub mod rescue;
+pub mod restore;
+pub mod survey;
+pub mod watch;

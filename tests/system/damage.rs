@@ -143,7 +143,7 @@ fn damage(image: &Image, random: &mut Random) {
     file.write_all_at(&byte, at as u64).expect("written");
 }
 
-/// The shards in a file of a server, by stripe. (How they look is drawn in `src/codec/shard.rs`.)
+/// The shards in a file of a server, by stripe. (How they look is drawn in `src/protocol/codec/shard.rs`.)
 fn images(path: &Path) -> Vec<(u64, Image)> {
     let bytes = fs::read(path).expect("read");
     let mut found = Vec::new();

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use okapifs::monitor::store::disk::DiskStore;
-use okapifs::monitor::store::{Read, Store};
+use okapifs_monitor::store::disk::DiskStore;
+use okapifs_monitor::store::{Read, Store};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use crate::common::cluster::{Cluster, need_fuse, success, text};

@@ -32,7 +32,7 @@ fn a_static_program_loads_no_name_service_module() {
     need(&["rustc", "chroot"]);
     let dir = tempfile::tempdir().expect("temporary directory");
     let root = dir.path();
-    let module = repository().join("src/env/system/name_service.rs");
+    let module = repository().join("src/runtime/system/name_service.rs");
     let source = format!(
         r#"#[path = {module:?}] mod name_service;
         fn main() {{

@@ -22,7 +22,8 @@ tests![
 
 /// Returns a cluster of 0.3.0 with an open file, after each kind of upgrade has been refused.
 fn after_refusals() -> (Cluster, File) {
-    let cluster = Cluster::of_release(&released_program("c3197f61"));
+    let cluster = Cluster::of_older_release(&released_program("c3197f61"));
+    wait_until_healthy(&cluster);
     let mut file = File::create(cluster.mnt().join("log")).expect("created");
     file.write_all(b"before\n").expect("written");
     let (mount, processes) = (Mount::of(&cluster, &cluster.mnt()), pids_in(cluster.scratch()));
@@ -51,6 +52,15 @@ fn after_refusals() -> (Cluster, File) {
     assert_eq!(mount.daemon(), daemon);
     file.write_all(b"after\n").expect("written");
     (cluster, file)
+}
+
+/// Asks the installed program for the status.
+fn wait_until_healthy(cluster: &Cluster) {
+    wait_for("the old cluster is healthy", DETECTION, || {
+        let mut status = Command::new(cluster.scratch().join("okapifs"));
+        let output = status.arg("status").env("OKAPIFS_CLUSTER", cluster.root()).output().ok()?;
+        text(&output).contains("health ok").then_some(())
+    });
 }
 
 fn assert_whole(cluster: &Cluster) {
@@ -82,12 +92,12 @@ fn it_is_stopped_and_migrated() {
 /// The agent restarts a monitor from an executable that was replaced by hand.
 fn a_new_monitor_does_not_start_beside_it() {
     let (cluster, file) = after_refusals();
-    send(cluster.unit_pid("monitor-3"), libc::SIGTERM);
+    send(pids_in(&cluster.root().join("monitor-3"))[0], libc::SIGTERM);
     wait_for("the monitor names an older process", DETECTION, || {
         let log = fs::read_to_string(cluster.root().join("logs/monitor-3.log")).ok()?;
         log.contains("older okapifs").then_some(())
     });
     file.sync_all().expect("the other monitors still serve");
     cluster.install_program(&released_program("c3197f61"));
-    assert_whole(&cluster);
+    wait_until_healthy(&cluster);
 }

@@ -79,7 +79,7 @@ fn defined<'a>(modules: &Modules<'a>, from: &[&str], name: &str, depth: usize) -
     let mut at = from.to_vec();
     let mut rest = name.split("::").peekable();
     match *rest.peek()? {
-        "crate" => at.clear(),
+        "crate" => at.truncate(1),
         "super" | "self" => {}
         child if modules.contains_key(&[from, &[child]].concat()) => {}
         _ => return None,
@@ -119,16 +119,36 @@ fn circles<'a>(imports: &BTreeMap<&'a str, BTreeSet<&'a str>>) -> BTreeSet<Vec<&
     reach.iter().map(circle).filter(|circle| circle.len() > 1).collect()
 }
 
+/// Returns the imports between the groups to which `group` assigns the files.
+fn imports_by<'a>(
+    sources: &'a [Source],
+    group: impl Fn(&'a str) -> &'a str,
+) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
+    let modules = modules(sources);
+    let mut imported = BTreeMap::<_, BTreeSet<_>>::new();
+    for (path, module) in &modules {
+        let (own, files) = (group(module.file), imports(&modules, path));
+        let others = files.into_iter().map(&group).filter(|other| *other != own);
+        imported.entry(own).or_default().extend(others);
+    }
+    imported
+}
+
+/// Each folder of these crates has a job of its own.
+#[test]
+fn no_folders_of_the_protocol_or_the_tools_import_one_another() {
+    let mut sources = sources();
+    sources.retain(|source| ["protocol", "tools"].contains(&source.crate_name()));
+    let imports = imports_by(&sources, |file| {
+        file.match_indices('/').nth(1).map_or(file, |(end, _)| &file[..end])
+    });
+    none(circles(&imports).iter().map(|circle| circle.join(" and ")).collect());
+}
+
 #[test]
 fn few_files_import_one_another() {
     let sources = sources();
-    let modules = modules(&sources);
-    let mut imported = BTreeMap::new();
-    for (path, module) in &modules {
-        let others = imports(&modules, path).into_iter().filter(|file| *file != module.file);
-        imported.insert(module.file, others.collect());
-    }
-    let circles = circles(&imported);
+    let circles = circles(&imports_by(&sources, |file| file));
     let large = circles.into_iter().filter(|circle| circle.len() > CIRCLE_MAX);
     none(
         large.map(|c| format!("{} files import one another: {}", c.len(), c.join(", "))).collect(),
@@ -139,15 +159,15 @@ fn few_files_import_one_another() {
 fn imports_are_followed_to_where_a_name_is_defined() {
     let file = |path: &str, text: &str| Source { path: path.to_owned(), text: text.to_owned() };
     let files = [
-        file("a/mod.rs", "mod b;\npub use b::{\n    One, Two as Three,\n};\n"),
+        file("a/lib.rs", "mod b;\npub use b::{\n    One, Two as Three,\n};\n"),
         file("a/b.rs", "use super::c::four;\nuse std::fmt;\n"),
-        file("a/c.rs", "use crate::a::{self, One};\n#[cfg(test)]\nmod tests { use super::*; }\n"),
+        file("a/c.rs", "use crate::{self as a, One};\n#[cfg(test)]\nmod tests { use super::*; }\n"),
     ];
     let modules = modules(&files);
     let found = |from: &[&str]| imports(&modules, from).into_iter().collect::<Vec<_>>();
-    assert!(found(&["a"]).is_empty(), "it is the face of the folder");
+    assert!(found(&["a"]).is_empty(), "it is the face of the crate");
     assert_eq!(found(&["a", "b"]), ["a/c.rs"]);
-    assert_eq!(found(&["a", "c"]), ["a/b.rs", "a/mod.rs"]);
+    assert_eq!(found(&["a", "c"]), ["a/b.rs", "a/lib.rs"]);
     let imports = [("a", "b"), ("b", "c"), ("c", "b")];
     let imports = imports.map(|(file, import)| (file, [import].into())).into();
     assert_eq!(circles(&imports), [vec!["b", "c"]].into());

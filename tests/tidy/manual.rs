@@ -119,7 +119,11 @@ fn rust_paths_and_test_names_in_the_documentation_exist() {
     }
     let module = |file: &PathBuf| {
         let path = file.with_extension("");
-        let path = if path.ends_with("mod") { file.with_file_name("") } else { path };
+        let path = if path.ends_with("mod") || path.ends_with("lib") {
+            file.with_file_name("")
+        } else {
+            path
+        };
         (path, fs::read_to_string(file).expect("source files are text"))
     };
     let modules: Vec<(PathBuf, String)> = files.iter().map(module).collect();

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::Write;
 
 use anyhow::Context;
-use okapifs::types::Width;
+use okapifs_protocol::types::Width;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::bench::Bench;

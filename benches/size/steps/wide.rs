@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context;
-use okapifs::types::Width;
+use okapifs_protocol::types::Width;
 use parking_lot::Mutex;
 use serde_json::Value;
 

@@ -8,9 +8,9 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::*;
-use crate::crypto::{self, Authority};
-use crate::host::agent::stages::Role;
-use crate::types::{ClusterId, Timestamp};
+use crate::stages::Role;
+use okapifs_protocol::crypto::{self, Authority};
+use okapifs_protocol::types::{ClusterId, Timestamp};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

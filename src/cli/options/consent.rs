@@ -5,8 +5,8 @@ use std::io::{IsTerminal, stderr, stdin};
 
 use anyhow::{Context, bail, ensure};
 
-use crate::host::text::{print, words};
-use crate::tools::admin::machines::Chosen;
+use okapifs_text::{print, words};
+use okapifs_tools::admin::machines::Chosen;
 
 #[derive(clap::Args, Clone, Copy, Debug)]
 pub(crate) struct Consent {

@@ -3,8 +3,8 @@
 pub(super) mod consent;
 pub(super) mod policy;
 
-use crate::host::agent::daemon::Daemon;
-use crate::host::agent::plan::Policy;
+use okapifs_agent::daemon::Daemon;
+use okapifs_agent::plan::Policy;
 
 /// The options of `monitor run` and `server run`.
 #[derive(clap::Args, Debug)]

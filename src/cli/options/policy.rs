@@ -2,12 +2,12 @@
 
 use anyhow::{Context, bail};
 
-use crate::host::text::print;
-use crate::host::text::words::{self, yes_or_no};
-use crate::tools::admin::{Admin, payload};
-use crate::types::{ClientPolicy, IdRange, Ino};
-use crate::wire::activity;
-use crate::wire::admin::{Request, Response};
+use okapifs_protocol::types::{ClientPolicy, IdRange, Ino};
+use okapifs_protocol::wire::activity;
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_text::print;
+use okapifs_text::words::{self, yes_or_no};
+use okapifs_tools::admin::{Admin, payload};
 
 /// A client's permissions. Omitted options stay unchanged.
 #[derive(clap::Args, Clone, Debug, Default)]

@@ -4,8 +4,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use crate::types::Ino;
-use crate::wire::activity::{Load, LoadReport, Process, ProcessState, Program, ProgramLoad};
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::activity::{
+    Load, LoadReport, Process, ProcessState, Program, ProgramLoad,
+};
 
 const TABLE_ROWS: usize = 256;
 const REPORT_ROWS: usize = 20;
@@ -119,8 +121,8 @@ impl<K: Ord, V> Table<K, V> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::activity::{REPORT_BYTES_MAX, Report};
-    use crate::wire::encode;
+    use okapifs_protocol::wire::activity::{REPORT_BYTES_MAX, Report};
+    use okapifs_protocol::wire::encode;
 
     fn running(pid: u32, name: String) -> Process {
         Process { pid, state: ProcessState::Running { name, uid: 7 } }

@@ -1,4 +1,4 @@
-//! A mount's reports for [`okapifs who` and `okapifs top --all`](crate::wire::activity).
+//! A mount's reports for [`okapifs who` and `okapifs top --all`](okapifs_protocol::wire::activity).
 //!
 //! The mount counts and sends nothing until the leader asks. It answers from its own tables, in
 //! tasks that wait for no lease or lock, so a report neither recalls nor delays anything. [`meter`]
@@ -19,12 +19,12 @@ use self::meter::Meter;
 use super::fs::args::Handle;
 use super::mutex::Mutex;
 use super::reconnect::Reconnector;
-use crate::env::task;
-use crate::types::Ino;
-use crate::wire::activity::{
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::activity::{
     Call, Inquiry, Load, Process, ProcessState, Report, Scope, Use, UseKind,
 };
-use crate::wire::metadata::Request;
+use okapifs_protocol::wire::metadata::Request;
+use okapifs_runtime::task;
 
 /// How long the mount counts after a notice.
 const COUNTING_TIME: Duration = Duration::from_secs(5);
@@ -33,23 +33,23 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const WAIT_MIN: Duration = Duration::from_secs(1);
 
 /// The client's view of the programs on its machine.
-pub(crate) trait Programs: Send + Sync {
+pub trait Programs: Send + Sync {
     fn waiting_calls(&self) -> Vec<WaitingCall>;
 
     /// Describes the process of a thread that has existed for at least `age`. This may block.
     fn process(&self, thread: u32, age: Duration) -> Process;
 }
 
-pub(crate) struct WaitingCall {
-    pub(crate) thread: u32,
-    pub(crate) ino: Ino,
-    pub(crate) call: Call,
-    pub(crate) waited: Duration,
+pub struct WaitingCall {
+    pub thread: u32,
+    pub ino: Ino,
+    pub call: Call,
+    pub waited: Duration,
 }
 
-pub(crate) struct Activity {
+pub struct Activity {
     parts: Arc<Reconnector>,
-    programs: OnceLock<Box<dyn Programs>>,
+    programs: OnceLock<Arc<dyn Programs>>,
     /// Whether `counting` is set. Every call reads this.
     is_counting: AtomicBool,
     /// The counts since the last report, and the time at which counting ends.
@@ -63,11 +63,11 @@ impl Activity {
         Arc::new(Self { parts, programs, is_counting, counting, new_thread })
     }
 
-    pub(crate) fn set_programs(&self, programs: Box<dyn Programs>) {
+    pub fn set_programs(&self, programs: Arc<dyn Programs>) {
         assert!(self.programs.set(programs).is_ok(), "a filesystem is mounted once");
     }
 
-    pub(crate) fn note_opener(&self, handle: Handle, thread: u32) {
+    pub fn note_opener(&self, handle: Handle, thread: u32) {
         if let Ok(open) = self.parts.files.handle(handle) {
             open.opener.get_or_init(|| (thread, self.parts.session.monotonic()));
         }
@@ -75,7 +75,7 @@ impl Activity {
 
     /// Counts a call while a viewer asks. Thread 0 is the kernel, which acts for the handle's
     /// opener.
-    pub(crate) fn count(
+    pub fn count(
         &self,
         (thread, uid): (u32, Option<u32>),
         ino: Ino,

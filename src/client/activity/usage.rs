@@ -2,9 +2,9 @@
 
 use std::cmp::Reverse;
 
-use crate::types::{LockMode, LockRange};
-use crate::wire::activity::{REPORT_BYTES_MAX, Usage, Use, UseKind};
-use crate::wire::encode;
+use okapifs_protocol::types::{LockMode, LockRange};
+use okapifs_protocol::wire::activity::{REPORT_BYTES_MAX, Usage, Use, UseKind};
+use okapifs_protocol::wire::encode;
 
 /// The rest of a report is its header.
 const ROWS_BYTES_MAX: usize = REPORT_BYTES_MAX - 64;
@@ -60,8 +60,8 @@ fn merge(row: &mut Use, next: &Use) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Ino;
-    use crate::wire::activity::{Call, Report};
+    use okapifs_protocol::types::Ino;
+    use okapifs_protocol::wire::activity::{Call, Report};
 
     #[test]
     fn many_locks_are_merged_and_many_waiters_do_not_hide_them() {

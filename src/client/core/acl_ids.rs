@@ -8,8 +8,8 @@
 //! local user, nor change when `setfacl` reads the ACL and writes it back. It is therefore shown
 //! with an ID that no real user has.
 
-use crate::types::acl::Acl;
-use crate::types::{ClientPolicy, Errno};
+use okapifs_protocol::types::acl::Acl;
+use okapifs_protocol::types::{ClientPolicy, Errno};
 
 /// The bit that is set in a hidden cluster ID when it is shown.
 const HIDDEN: u32 = 1 << 31;
@@ -53,7 +53,7 @@ impl AclIds {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::IdRange;
+    use okapifs_protocol::types::IdRange;
 
     /// Returns an ACL that names these IDs both as users and as groups.
     fn naming(ids: &[u32]) -> Vec<u8> {

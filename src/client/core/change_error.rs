@@ -4,7 +4,7 @@
 //! there. Two of them call for another attempt, and the other two are final. `Session::explain`
 //! tells them apart.
 
-use crate::types::Errno;
+use okapifs_protocol::types::Errno;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ChangeError {

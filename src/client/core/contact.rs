@@ -20,17 +20,17 @@
 use std::marker::PhantomData;
 use std::time::Duration;
 
-use crate::types::SessionId;
-use crate::types::timing::SHARED_TERM;
+use okapifs_protocol::types::SessionId;
+use okapifs_protocol::types::timing::SHARED_TERM;
 
 /// Proof that the grant term, during which the session may use its grants and locks, was still
 /// running a moment ago. Every function that answers under a grant takes one.
 ///
 /// It is not `Send`, so a task that keeps it across an `await` does not compile.
-pub(crate) struct GrantTerm(PhantomData<*const ()>);
+pub struct GrantTerm(PhantomData<*const ()>);
 
 /// Like [`GrantTerm`], for the shorter term of the shared leases that cover the metadata cache.
-pub(crate) struct SharedTerm(PhantomData<*const ()>);
+pub struct SharedTerm(PhantomData<*const ()>);
 
 /// The current session, and the progress of the reconnect if the previous one was lost.
 #[derive(Clone, Copy, Debug)]

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::RoomKind;
-use crate::wire::metadata::Credit;
+use okapifs_protocol::types::RoomKind;
+use okapifs_protocol::wire::metadata::Credit;
 
 /// All raw bytes that this client has committed, by kind of space.
 pub(crate) type Spent = BTreeMap<RoomKind, u64>;
@@ -46,7 +46,7 @@ impl Credits {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::StorageClass;
+    use okapifs_protocol::types::StorageClass;
 
     const KIND: RoomKind = RoomKind { class: StorageClass::NONE, copies: 2 };
 

@@ -17,7 +17,7 @@
 //! attributes first (`fs::dirty_attrs`). If the data is lost, they are sent with the next fsync or
 //! when the grant is released.
 
-use crate::wire::mutations::{AttrChanges, HeldAttrs};
+use okapifs_protocol::wire::mutations::{AttrChanges, HeldAttrs};
 
 /// Merges two sets of changes. Where both set an attribute, `newer` wins.
 pub(crate) fn merged(older: Option<&HeldAttrs>, newer: HeldAttrs) -> HeldAttrs {
@@ -35,9 +35,9 @@ pub(crate) fn merged(older: Option<&HeldAttrs>, newer: HeldAttrs) -> HeldAttrs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::core::metadata_cache::tests::attr;
-    use crate::types::{Attr, Ino};
-    use crate::wire::lost_attrs::LostAttrs;
+    use crate::core::metadata_cache::tests::attr;
+    use okapifs_protocol::types::{Attr, Ino};
+    use okapifs_protocol::wire::lost_attrs::LostAttrs;
 
     #[test]
     fn a_replay_gives_no_setuid_file_away_even_if_the_ctime_is_unchanged() {

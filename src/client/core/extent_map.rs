@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use super::layers::{Layers, Source};
 use super::shared;
-use crate::types::{DataVersion, StripeId, StripePiece, StripeRecord};
-use crate::wire::queries::Extents;
+use okapifs_protocol::types::{DataVersion, StripeId, StripePiece, StripeRecord};
+use okapifs_protocol::wire::queries::Extents;
 
 #[derive(Debug, Default)]
 pub(crate) struct FileMap {

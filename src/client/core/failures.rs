@@ -5,12 +5,12 @@
 
 use bincode::{Decode, Encode};
 
-use crate::types::{DataVersion, Errno};
+use okapifs_protocol::types::{DataVersion, Errno};
 
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub(crate) struct Failures {
+pub struct Failures {
     /// The latest error, unless the content that it concerned has been discarded.
-    pub(crate) last: Option<Failure>,
+    pub last: Option<Failure>,
     count: u64,
     /// The count when the errors of all files were last collected.
     collected: u64,
@@ -18,7 +18,7 @@ pub(crate) struct Failures {
 
 /// A write that was lost.
 #[derive(Clone, Copy, Debug, Encode, Decode)]
-pub(crate) struct Failure {
+pub struct Failure {
     pub(crate) errno: Errno,
     is_reported: bool,
     /// The latest content version that lacks the lost data, which is our own. A later version

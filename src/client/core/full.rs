@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use crate::types::ServerId;
-use crate::types::space::reboot_grace;
+use okapifs_protocol::types::ServerId;
+use okapifs_protocol::types::space::reboot_grace;
 
 /// The longest time to wait for space while space is being freed.
 const FREEING_TIMEOUT: Duration = Duration::from_secs(60);

@@ -16,13 +16,13 @@
 //! client changes the extent map. While a release is in flight, or while there is data to replay,
 //! the client neither holds the file nor knows its state. Callers that need the file wait.
 
-use crate::client::write::core::cut::Cut;
-use crate::client::write::core::replay::Replay;
-use crate::types::Timestamp;
-use crate::wire::mutations::HeldAttrs;
+use crate::write::core::cut::Cut;
+use crate::write::core::replay::Replay;
+use okapifs_protocol::types::Timestamp;
+use okapifs_protocol::wire::mutations::HeldAttrs;
 
 #[derive(Debug, Default)]
-pub(crate) enum Grant {
+pub enum Grant {
     #[default]
     None,
     Acquiring,
@@ -34,7 +34,7 @@ pub(crate) enum Grant {
 
 /// The state of a file that only the holder of its grant knows.
 #[derive(Debug, Default)]
-pub(crate) struct Holding {
+pub struct Holding {
     /// The file's size, including dirty data.
     pub(crate) size: u64,
     /// When a program last wrote, unless the mtime was set since.
@@ -140,7 +140,7 @@ impl Grant {
         }
     }
 
-    pub(crate) fn replay(&self) -> Option<&Replay> {
+    pub fn replay(&self) -> Option<&Replay> {
         match self {
             Self::Lost(replay) => Some(replay),
             _ => None,
@@ -165,7 +165,7 @@ impl Grant {
         self.is_held() || self.is_unheld()
     }
 
-    pub(crate) fn is_held(&self) -> bool {
+    pub fn is_held(&self) -> bool {
         matches!(self, Self::Held(_))
     }
 
@@ -174,7 +174,7 @@ impl Grant {
             || self.replay().is_some_and(|replay| replay.attrs.is_some())
     }
 
-    pub(crate) fn is_recalled(&self) -> bool {
+    pub fn is_recalled(&self) -> bool {
         matches!(self, Self::Held(Holding { is_recalled: true, .. }))
     }
 
@@ -198,7 +198,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::types::DataVersion;
+    use okapifs_protocol::types::DataVersion;
 
     fn replay() -> Replay {
         Replay::new(DataVersion(5), 100, None, Duration::ZERO)

@@ -11,13 +11,13 @@
 //! The mapping is a convenience for machines that trust each other, not a security boundary: a
 //! malicious client can translate IDs however it likes.
 
-use crate::types::{Attr, ClientPolicy, Errno};
-use crate::wire::deferred_ops::DeferredOp;
-use crate::wire::mutations::{
+use okapifs_protocol::types::{Attr, ClientPolicy, Errno};
+use okapifs_protocol::wire::deferred_ops::DeferredOp;
+use okapifs_protocol::wire::mutations::{
     AttrChanges, Create, Op, Rename, RenameMode, Reply, TmpFile, Whiteout,
 };
-use crate::wire::queries::Answer;
-use crate::wire::survey::Row;
+use okapifs_protocol::wire::queries::Answer;
+use okapifs_protocol::wire::survey::Row;
 
 /// Translates in both directions.
 #[derive(Clone, Debug, Default)]
@@ -235,8 +235,8 @@ impl IdMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{IdRange, Ino, NOBODY};
-    use crate::wire::mutations::AttrChanges;
+    use okapifs_protocol::types::{IdRange, Ino, NOBODY};
+    use okapifs_protocol::wire::mutations::AttrChanges;
 
     fn chown(uid: u32, gid: u32) -> Op {
         let changes = AttrChanges { uid: Some(uid), gid: Some(gid), ..AttrChanges::default() };

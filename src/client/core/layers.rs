@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::shared;
-use crate::types::StripeRecord;
+use okapifs_protocol::types::StripeRecord;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Source {

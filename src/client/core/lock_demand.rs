@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::types::{Ino, LockKind, LockOwner};
+use okapifs_protocol::types::{Ino, LockKind, LockOwner};
 
 /// A second exclusive lock within this time asks for the delegation, and a longer pause ends it.
 const WINDOW: Duration = Duration::from_secs(1);

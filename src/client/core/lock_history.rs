@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
-use crate::types::{HeldRanges, Ino, LockKind, LockMode, LockRange, SessionId};
+use okapifs_protocol::types::{HeldRanges, Ino, LockKind, LockMode, LockRange, SessionId};
 
 /// The history is not pruned while it has fewer files.
 const PRUNED_FROM: usize = 1024;

@@ -15,8 +15,10 @@ use bincode::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::lock_history::PlainLock;
-use crate::client::fs::args::Handle;
-use crate::types::{HeldRanges, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId};
+use crate::fs::args::Handle;
+use okapifs_protocol::types::{
+    HeldRanges, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
+};
 
 /// The owner of the locks that a replay borrows. No program takes a lock during a replay.
 pub(crate) const BORROWER: LockOwner = LockOwner(u64::MAX);
@@ -220,7 +222,7 @@ impl OwnLocks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Ino;
+    use okapifs_protocol::types::Ino;
 
     const SESSION: SessionId = SessionId(1);
     const HANDLE: Handle = Handle(1);

@@ -13,8 +13,8 @@ use bincode::{Decode, Encode};
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use crate::types::{FileKind, Ino};
-use crate::wire::deferred_ops::DeferredOp;
+use okapifs_protocol::types::{FileKind, Ino};
+use okapifs_protocol::wire::deferred_ops::DeferredOp;
 
 /// After a loss that no call has reported, removals fail for this long, counted from the first
 /// attempt. One failure would not be enough, because `rm -r` continues with the next file.
@@ -35,7 +35,7 @@ pub(crate) enum Effect<'a> {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct LossTracker {
+pub struct LossTracker {
     refusals: Losses,
     reports: Reports,
 }
@@ -90,7 +90,7 @@ struct Guard {
 
 impl LossTracker {
     /// The number of losses so far. A call compares it before and after it waits.
-    pub(crate) fn count(&self) -> u64 {
+    pub fn count(&self) -> u64 {
         self.refusals.count
     }
 
@@ -140,7 +140,7 @@ impl LossTracker {
     }
 
     /// Data or attributes of a file are lost.
-    pub(crate) fn note_file(&mut self, ino: Ino) {
+    pub fn note_file(&mut self, ino: Ino) {
         self.refusals.count += 1;
         self.refusals.unreported.insert(ino);
         self.refusals.guard = None;
@@ -267,8 +267,8 @@ impl LossTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Timestamp;
-    use crate::wire::deferred_ops::Named;
+    use okapifs_protocol::types::Timestamp;
+    use okapifs_protocol::wire::deferred_ops::Named;
 
     const DIR: Ino = Ino(5);
     const FILE: Ino = Ino(6);

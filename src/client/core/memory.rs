@@ -12,29 +12,29 @@
 //! inode is a lease in the leader's memory.
 
 use super::metadata_cache::INODES_MAX;
-use crate::env::knob;
+use okapifs_runtime::knob;
 
 /// The memory that a mount may use for its buffers and caches, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct MemoryBudget(u64);
+pub struct MemoryBudget(u64);
 
 impl MemoryBudget {
     /// Less would not hold one stripe of unsaved data and the read-ahead of one stream.
-    pub(crate) const MIN: Self = Self(128 << 20);
+    pub const MIN: Self = Self(128 << 20);
     const DEFAULT: Self = Self(1280 << 20);
 
     /// Returns `None` for less than [`Self::MIN`].
-    pub(crate) fn new(bytes: u64) -> Option<Self> {
+    pub fn new(bytes: u64) -> Option<Self> {
         (bytes >= Self::MIN.0).then_some(Self(bytes))
     }
 
     /// Returns the budget for a machine or cgroup with this much memory. The other half is left to
     /// the kernel and to other programs.
-    pub(crate) fn within(available_bytes: u64) -> Self {
+    pub fn within(available_bytes: u64) -> Self {
         Self((available_bytes / 2).clamp(Self::MIN.0, Self::DEFAULT.0))
     }
 
-    pub(crate) fn bytes(self) -> u64 {
+    pub fn bytes(self) -> u64 {
         self.0
     }
 
@@ -51,7 +51,7 @@ impl MemoryBudget {
         self.capped(INODES_MAX as u64) as usize
     }
 
-    pub(crate) fn kernel_inodes(self) -> usize {
+    pub fn kernel_inodes(self) -> usize {
         self.scaled(180_000) as usize
     }
 
@@ -79,7 +79,7 @@ impl Default for MemoryBudget {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::limits::STRIPE_BYTES_MAX;
+    use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
 
     #[test]
     fn a_small_machine_gets_half_of_its_memory_but_enough_for_a_stripe() {

@@ -50,7 +50,7 @@ pub(crate) mod unanswered;
 
 use std::ops::Range;
 
-use crate::types::limits::BLOCK;
+use okapifs_protocol::types::limits::BLOCK;
 
 /// [`BLOCK`] as a file offset.
 pub(crate) const BLOCK64: u64 = BLOCK as u64;

@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::types::ServerId;
+use okapifs_protocol::types::ServerId;
 
 /// The hedging budget that each answered call earns.
 const HEDGE_EARNED: u32 = 1;

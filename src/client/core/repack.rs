@@ -14,9 +14,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::limits::{BLOCK, COMMAND_RECORDS_MAX, STRIPE_BYTES_MAX, STRIPE_PIECES_MAX};
-use crate::types::{Extent, Ino, StripeId, StripePiece, scale};
-use crate::wire::compaction::Moved;
+use okapifs_protocol::types::limits::{
+    BLOCK, COMMAND_RECORDS_MAX, STRIPE_BYTES_MAX, STRIPE_PIECES_MAX,
+};
+use okapifs_protocol::types::{Extent, Ino, StripeId, StripePiece, scale};
+use okapifs_protocol::wire::compaction::Moved;
 
 /// The largest gap of unwanted bytes between two wanted ranges that one read may span.
 const GAP: u32 = 64 << 10;
@@ -181,7 +183,7 @@ pub(crate) fn reads(mut copies: Vec<Copied>) -> Vec<Read> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::OpSeq;
+    use okapifs_protocol::types::OpSeq;
 
     /// The offsets and the length are in blocks.
     fn extent(offset: u64, length: u32, stripe: u64, at: u32) -> Extent {

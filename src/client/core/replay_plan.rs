@@ -13,10 +13,10 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use crate::client::deferred_ops::delegations::Unsaved;
-use crate::types::{DataVersion, Ino, SessionId};
-use crate::wire::deferred_ops::DeferredOp;
-use crate::wire::lost_attrs::LostAttrs;
+use crate::deferred_ops::delegations::Unsaved;
+use okapifs_protocol::types::{DataVersion, Ino, SessionId};
+use okapifs_protocol::wire::deferred_ops::DeferredOp;
+use okapifs_protocol::wire::lost_attrs::LostAttrs;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
@@ -193,8 +193,8 @@ impl Item {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Timestamp;
-    use crate::wire::deferred_ops::Named;
+    use okapifs_protocol::types::Timestamp;
+    use okapifs_protocol::wire::deferred_ops::Named;
 
     fn at(seconds: u64) -> Duration {
         Duration::from_secs(seconds)

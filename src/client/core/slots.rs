@@ -7,8 +7,8 @@
 
 use bincode::{Decode, Encode};
 
-use crate::types::limits::SESSION_SLOTS;
-use crate::types::{SessionId, Slot, SlotSeq};
+use okapifs_protocol::types::limits::SESSION_SLOTS;
+use okapifs_protocol::types::{SessionId, Slot, SlotSeq};
 
 /// A slot, taken for one operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
@@ -85,7 +85,7 @@ impl Slots {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl Slots {
     pub(crate) fn free(&self) -> &[(Slot, SlotSeq)] {
         &self.free

@@ -3,9 +3,9 @@
 //! The author of a change keeps its leases, and updates its cache only when the reply arrives.
 //! Other mounts can see the change before that, so the cache must not answer in the meantime.
 
-use crate::types::{Errno, Ino};
-use crate::wire::mutations::Op;
-use crate::wire::queries::{Answer, Query};
+use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_protocol::wire::queries::{Answer, Query};
 
 /// A name in a directory, or an inode's attributes.
 pub(crate) type Subject = (Ino, Option<Vec<u8>>);

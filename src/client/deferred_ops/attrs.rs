@@ -2,13 +2,13 @@
 //! [burst](super::bursts) of them needs.
 
 use super::sender;
-use crate::client::fs::dirty_attrs::LocalChanges;
-use crate::client::fs::{Fs, Requester};
-use crate::client::journal::requests::{Receipt, Step};
-use crate::env::sometimes;
-use crate::types::{Attr, Errno, Ino, SessionId};
-use crate::wire::deferred_ops::DeferredOp;
-use crate::wire::mutations::{AttrChanges, HeldAttrs, Op, Reply};
+use crate::fs::dirty_attrs::LocalChanges;
+use crate::fs::{Fs, Requester};
+use crate::journal::requests::{Receipt, Step};
+use okapifs_protocol::types::{Attr, Errno, Ino, SessionId};
+use okapifs_protocol::wire::deferred_ops::DeferredOp;
+use okapifs_protocol::wire::mutations::{AttrChanges, HeldAttrs, Op, Reply};
+use okapifs_runtime::sometimes;
 
 impl Fs {
     /// Sets attributes locally, if the inode is covered by a delegation.

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::delegations::PAUSE;
-use crate::types::Ino;
+use okapifs_protocol::types::Ino;
 
 /// A burst begins after this many files without a pause.
 const FILES_MIN: i64 = 16;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
-use crate::client::core::metadata_cache::footprint::inodes_of;
-use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
-use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp};
-use crate::wire::mutations::{Op, Reply};
-use crate::wire::queries::Query;
+use crate::core::metadata_cache::footprint::inodes_of;
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId};
+use okapifs_protocol::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp};
+use okapifs_protocol::wire::mutations::{Op, Reply};
+use okapifs_protocol::wire::queries::Query;
 
 /// After this long without a change, the next change is synchronous. A single lock file is
 /// therefore visible to all clients before its program continues.
@@ -139,7 +139,13 @@ impl DeferredOps {
 
     /// Returns true if a deferred operation may remove or rename the inode's only name, which is in
     /// `dir`.
-    pub fn may_unname(&self, dir: Ino, attr: &Attr, session: SessionId, now: Duration) -> bool {
+    pub(crate) fn may_unname(
+        &self,
+        dir: Ino,
+        attr: &Attr,
+        session: SessionId,
+        now: Duration,
+    ) -> bool {
         let allows =
             |dir: Ino| !self.is_for_attrs(dir) && self.may_defer_in(dir, attr.ino, session, now);
         allows(dir) && (attr.kind != FileKind::Directory || allows(attr.ino))
@@ -171,7 +177,7 @@ impl DeferredOps {
 
     /// Called before a name in `dir` is removed or renamed. Returns true if the caller should send
     /// [`Op::Hold`] first.
-    pub fn asks_for(&mut self, dir: &Attr, session: SessionId, now: Duration) -> bool {
+    pub(crate) fn asks_for(&mut self, dir: &Attr, session: SessionId, now: Duration) -> bool {
         let price = i64::try_from(dir.size / ENTRIES_PER_REMOVAL).expect("it was divided");
         let is_worth_it = now < self.last_change + PAUSE && self.run - price >= RUN_MIN;
         let asks = is_worth_it && self.ask(dir.ino, Reason::Emptied, session, now);
@@ -180,14 +186,14 @@ impl DeferredOps {
     }
 
     /// Returns true if `dir` is part of a tree that is being removed.
-    pub fn is_in_removed_tree(&self, dir: Ino) -> bool {
+    pub(crate) fn is_in_removed_tree(&self, dir: Ino) -> bool {
         self.is_run_of_tree
             && self.dirs.get(&dir).is_some_and(|entry| entry.reason != Reason::Ahead)
     }
 
     /// Called when the removal of a tree is about to reach `dir`. Returns true if the caller should
     /// send [`Op::Hold`] for it too.
-    pub fn asks_ahead(&mut self, dir: &Attr, session: SessionId, now: Duration) -> bool {
+    pub(crate) fn asks_ahead(&mut self, dir: &Attr, session: SessionId, now: Duration) -> bool {
         dir.size < ENTRIES_PER_REMOVAL && self.ask(dir.ino, Reason::Ahead, session, now)
     }
 
@@ -556,7 +562,7 @@ fn busy_by(op: &Op) -> Vec<Busy> {
     busy
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl DeferredOps {
     /// Returns the unsaved operations with their numbers, oldest first.
     pub(crate) fn numbered(&self) -> impl Iterator<Item = (DeferredSeq, &Unsaved)> {
@@ -567,10 +573,10 @@ impl DeferredOps {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::core::metadata_cache::tests::attr;
-    use crate::types::{DataVersion, Timestamp};
-    use crate::wire::deferred_ops::Named;
-    use crate::wire::mutations::{Create, Rename, RenameMode};
+    use crate::core::metadata_cache::tests::attr;
+    use okapifs_protocol::types::{DataVersion, Timestamp};
+    use okapifs_protocol::wire::deferred_ops::Named;
+    use okapifs_protocol::wire::mutations::{Create, Rename, RenameMode};
 
     const US: SessionId = SessionId(5);
     const NOW: Duration = Duration::from_secs(60);

@@ -3,17 +3,17 @@
 
 use super::delegations::DeferredOps;
 use super::sender;
-use crate::client::core::metadata_cache::MetadataCache;
-use crate::client::file::FileState;
-use crate::client::fs::Fs;
-use crate::client::fs::dirty_attrs::is_quiet;
-use crate::client::journal::requests::{self, Receipt, Step};
-use crate::env::sometimes;
-use crate::types::acl::DEFAULT_ACL;
-use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp};
-use crate::wire::deferred_ops::{DeferredOp, Named};
-use crate::wire::mutations::{Create, Op};
-use crate::wire::queries::Query;
+use crate::core::metadata_cache::MetadataCache;
+use crate::file::FileState;
+use crate::fs::Fs;
+use crate::fs::dirty_attrs::is_quiet;
+use crate::journal::requests::{self, Receipt, Step};
+use okapifs_protocol::types::acl::DEFAULT_ACL;
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp};
+use okapifs_protocol::wire::deferred_ops::{DeferredOp, Named};
+use okapifs_protocol::wire::mutations::{Create, Op};
+use okapifs_protocol::wire::queries::Query;
+use okapifs_runtime::sometimes;
 
 impl Fs {
     /// Creates an inode locally, if its directory is delegated. Its number must be leased by

@@ -11,7 +11,7 @@
 //! delegation for those too, and gets it if no other client knows anything about them. In an
 //! existing directory the mount defers only removals and renames, because a new name may be a lock
 //! file that other clients know about. Once a whole directory has been removed, the same request
-//! also asks for the directories that [come next](crate::client::prefetch).
+//! also asks for the directories that [come next](crate::prefetch).
 //!
 //! `chmod -R` gets delegations of existing directories in a similar way, but may defer only changes
 //! of attributes under them.

@@ -12,16 +12,16 @@ use tokio::sync::{Notify, watch};
 
 use super::bursts::Bursts;
 use super::delegations::{DeferredOps, DeferredSeq};
-use crate::client::mutex::{Mutex, MutexGuard, rank};
-use crate::client::rider::Rider;
-use crate::types::{SessionId, VolumeId};
-use crate::wire::deferred_ops::DEFERRED_OPS_MAX;
+use crate::mutex::{Mutex, MutexGuard, rank};
+use crate::rider::Rider;
+use okapifs_protocol::types::{SessionId, VolumeId};
+use okapifs_protocol::wire::deferred_ops::DEFERRED_OPS_MAX;
 
 /// How long deferred operations are batched when no caller is waiting for them.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
-pub(crate) struct DeferredQueue {
+pub struct DeferredQueue {
     /// Lock this before the metadata cache, and never while a file's state is locked.
     ops: Mutex<DeferredOps, { rank::DEFERRED_OPS }>,
     saved: watch::Sender<DeferredSeq>,
@@ -48,7 +48,7 @@ pub(super) struct ReservedInodes {
 }
 
 impl DeferredQueue {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, DeferredOps, { rank::DEFERRED_OPS }> {
+    pub fn lock(&self) -> MutexGuard<'_, DeferredOps, { rank::DEFERRED_OPS }> {
         self.ops.lock()
     }
 

@@ -10,10 +10,10 @@ use tokio::sync::{MappedMutexGuard, MutexGuard};
 
 use super::delegations::IDLE;
 use super::queue::ReservedInodes;
-use crate::client::session::{Session, unpack};
-use crate::env::task;
-use crate::types::{Attr, Errno, SessionId};
-use crate::wire::mutations::{Op, Reply};
+use crate::session::{Session, unpack};
+use okapifs_protocol::types::{Attr, Errno, SessionId};
+use okapifs_protocol::wire::mutations::{Op, Reply};
+use okapifs_runtime::task;
 
 /// How long a removed file may still count against the quota, because its close is reported in the
 /// background.

@@ -1,23 +1,23 @@
 //! Sends deferred operations to the monitors, and returns directory delegations.
 //!
-//! The same task runs the [replay](crate::client::reconnect), so no deferred operation is sent
+//! The same task runs the [replay](crate::reconnect), so no deferred operation is sent
 //! during a replay.
 
 use std::sync::Arc;
 
 use super::delegations::{IDLE, Unsaved};
-use crate::client::core::change_error::ChangeError;
-use crate::client::core::contact::Contact;
-use crate::client::files::Files;
-use crate::client::journal::mutations::OpsInDoubt;
-use crate::client::journal::requests;
-use crate::client::reconnect::Reconnector;
-use crate::client::session::{Coupling, Session};
-use crate::env::sometimes;
-use crate::env::task;
-use crate::types::{Ino, SessionId};
-use crate::wire::deferred_ops::DeferredOp;
-use crate::wire::mutations::Op;
+use crate::core::change_error::ChangeError;
+use crate::core::contact::Contact;
+use crate::files::Files;
+use crate::journal::mutations::OpsInDoubt;
+use crate::journal::requests;
+use crate::reconnect::Reconnector;
+use crate::session::{Coupling, Session};
+use okapifs_protocol::types::{Ino, SessionId};
+use okapifs_protocol::wire::deferred_ops::DeferredOp;
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_runtime::sometimes;
+use okapifs_runtime::task;
 
 /// Deferred operations that must be replayed one by one.
 #[derive(Default)]

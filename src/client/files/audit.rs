@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::Files;
 use super::rows::{FileRow, HandleRow};
-use crate::client::core::failures::Failures;
-use crate::client::journal::audit::Audit;
-use crate::types::Ino;
-use crate::wire::encode_unbounded;
+use crate::core::failures::Failures;
+use crate::journal::audit::Audit;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::encode_unbounded;
 
 impl Files {
     pub(crate) fn audit_files(&self, audit: &mut Audit) {

@@ -21,11 +21,11 @@ use super::mutex::{Mutex, RwLock, rank};
 use super::prefetch::readahead::ReadAhead;
 use super::session::Session;
 use super::snapshot_dir::SnapshotHold;
-use crate::env::sometimes;
-use crate::env::wait;
-use crate::types::{Errno, Ino, SessionId};
-use crate::wire::deferred_ops::DeferredOp;
-use crate::wire::metadata::{Attach, MUTATIONS_MAX, PINS_MAX, Request};
+use okapifs_protocol::types::{Errno, Ino, SessionId};
+use okapifs_protocol::wire::deferred_ops::DeferredOp;
+use okapifs_protocol::wire::metadata::{Attach, MUTATIONS_MAX, PINS_MAX, Request};
+use okapifs_runtime::sometimes;
+use okapifs_runtime::wait;
 
 /// A closed file without a grant is forgotten after this time, unless a lease keeps its map valid.
 /// Until then, its state lets the client recognize an outdated reply.
@@ -41,9 +41,9 @@ pub(crate) const CREATION: u64 = 1;
 const UNPIN_BATCH_DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
-pub(crate) struct OpenFile {
+pub struct OpenFile {
     pub(crate) handle: Handle,
-    pub(crate) file: Arc<File>,
+    pub file: Arc<File>,
     pub(crate) mode: OpenMode,
     /// The thread that opened it, and when. An upgrade or a crash loses this.
     pub(crate) opener: OnceLock<(u32, Duration)>,
@@ -111,7 +111,7 @@ impl OpenFile {
     }
 }
 
-pub(crate) struct Files {
+pub struct Files {
     table: Mutex<HashMap<Ino, Arc<File>>, { rank::FILE_TABLE }>,
     handles: RwLock<HashMap<u64, Arc<OpenFile>>, { rank::HANDLES }>,
     journal: Journal,
@@ -159,11 +159,11 @@ impl Files {
         (Arc::new(files), pins)
     }
 
-    pub(crate) fn find(&self, ino: Ino) -> Option<Arc<File>> {
+    pub fn find(&self, ino: Ino) -> Option<Arc<File>> {
         self.table.lock().get(&ino).map(Arc::clone)
     }
 
-    pub(crate) fn get(&self, ino: Ino) -> Arc<File> {
+    pub fn get(&self, ino: Ino) -> Arc<File> {
         Arc::clone(self.table.lock().entry(ino).or_insert_with(|| File::new(ino)))
     }
 
@@ -190,11 +190,11 @@ impl Files {
         self.all_open().iter().for_each(|open| self.lose(open.handle));
     }
 
-    pub(crate) fn all_open(&self) -> Vec<Arc<OpenFile>> {
+    pub fn all_open(&self) -> Vec<Arc<OpenFile>> {
         self.handles.read().values().cloned().collect()
     }
 
-    pub(crate) fn is_open(&self, handle: Handle) -> bool {
+    pub fn is_open(&self, handle: Handle) -> bool {
         self.handles.read().contains_key(&handle.0)
     }
 
@@ -210,7 +210,7 @@ impl Files {
     }
 
     /// Returns the number of the running request, or else a number that no request has.
-    pub(crate) fn next_handle(&self) -> Handle {
+    pub fn next_handle(&self) -> Handle {
         Handle(requests::current().unwrap_or_else(|| self.generation() | requests::RESENT))
     }
 
@@ -470,15 +470,15 @@ fn in_parts(session: SessionId, pins: &[(Ino, u64)]) -> Vec<Attach> {
     parts
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 mod audit;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::core::extent_map::FileMap;
-    use crate::types::{Codec, DataVersion, StripeId, StripePiece, StripeRecord, Width};
-    use crate::wire;
+    use crate::core::extent_map::FileMap;
+    use okapifs_protocol::types::{Codec, DataVersion, StripeId, StripePiece, StripeRecord, Width};
+    use okapifs_protocol::wire;
 
     #[test]
     fn an_idle_file_is_kept_while_it_is_open_or_leased_within_a_limit() {

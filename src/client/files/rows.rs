@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use bincode::{Decode, Encode};
 
 use super::{CREATION, Files, OpenFile};
-use crate::client::core::failures::Failures;
-use crate::client::file::FileState;
-use crate::client::fs::args::{Handle, OpenMode};
-use crate::client::journal::{Journal, Rows, tables};
-use crate::client::snapshot_dir::SnapshotDirs;
-use crate::types::Ino;
+use crate::core::failures::Failures;
+use crate::file::FileState;
+use crate::fs::args::{Handle, OpenMode};
+use crate::journal::{Journal, Rows, tables};
+use crate::snapshot_dir::SnapshotDirs;
+use okapifs_protocol::types::Ino;
 
 /// The fields of a [`FileState`] that cannot be fetched from the monitors.
 #[derive(Debug, Default, Encode, Decode)]
@@ -79,7 +79,7 @@ impl Journal {
         });
     }
 
-    pub(crate) fn remove_handle(&self, handle: Handle) {
+    pub fn remove_handle(&self, handle: Handle) {
         self.remove::<HandleRow>(handle.0);
     }
 }

@@ -14,19 +14,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::args::OpenMode;
-use crate::client::file::File;
-use crate::client::files::OpenFile;
-use crate::client::mutex::Mutex;
-use crate::client::session::Session;
-use crate::env::task;
-use crate::types::Timestamp;
-use crate::wire::mutations::{Op, Reply};
+use crate::file::File;
+use crate::files::OpenFile;
+use crate::mutex::Mutex;
+use crate::session::Session;
+use okapifs_protocol::types::Timestamp;
+use okapifs_protocol::wire::mutations::{Op, Reply};
+use okapifs_runtime::task;
 
 /// How long access times are batched, which is as long as written data is buffered.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// The reads that must still be reported to the monitors.
-pub(crate) struct Accesses {
+pub struct Accesses {
     session: Arc<Session>,
     /// The mount is `noatime` or read-only.
     is_off: bool,
@@ -41,7 +41,7 @@ impl Accesses {
         Arc::new(Self { session, is_off, untold: Mutex::default(), telling: Default::default() })
     }
 
-    pub(crate) async fn tell(&self) {
+    pub async fn tell(&self) {
         let _one = self.telling.lock().await;
         let reads = std::mem::take(&mut *self.untold.lock());
         if reads.is_empty() {

@@ -2,8 +2,8 @@
 
 use bincode::{Decode, Encode};
 
-use crate::types::{FileKind, Ino, Timestamp};
-use crate::wire::queries::DirEntry;
+use okapifs_protocol::types::{FileKind, Ino, Timestamp};
+use okapifs_protocol::wire::queries::DirEntry;
 
 /// The identity of the calling process.
 #[derive(Clone, Copy, Debug)]

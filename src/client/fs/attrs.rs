@@ -9,19 +9,19 @@ use futures::TryFutureExt;
 
 use super::prepare::{Preparation, prepare};
 use super::{Fs, Seen, SetAttr};
-use crate::client::core::grant::Grant;
-use crate::client::core::grant::Privileges;
-use crate::client::core::losses::{Effect, Name};
-use crate::client::file::{File, FileState};
-use crate::client::grants::Use;
-use crate::client::journal::requests::Step;
-use crate::client::journal::{JournaledMap, Row};
-use crate::client::mutex::Mutex;
-use crate::client::session::unpack;
-use crate::env::sometimes;
-use crate::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
-use crate::wire::mutations::{AttrChanges, Op, Reply};
-use crate::wire::queries::{Answer, Query, Space};
+use crate::core::grant::Grant;
+use crate::core::grant::Privileges;
+use crate::core::losses::{Effect, Name};
+use crate::file::{File, FileState};
+use crate::grants::Use;
+use crate::journal::requests::Step;
+use crate::journal::{JournaledMap, Row};
+use crate::mutex::Mutex;
+use crate::session::unpack;
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
+use okapifs_protocol::wire::mutations::{AttrChanges, Op, Reply};
+use okapifs_protocol::wire::queries::{Answer, Query, Space};
+use okapifs_runtime::sometimes;
 
 /// A guard for a file's exclusive grant: see [`Fs::hold`].
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub struct GrantGuard {
 
 /// The part of an inode that a change affected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Changed {
+pub enum Changed {
     Names,
     /// Attributes, including the mtime.
     Mtime,
@@ -111,7 +111,7 @@ impl Fs {
     /// Like [`Self::setattr`], but runs `first` under the same grant as a change of a regular
     /// file's size, owner, group or mode. A change of owner or group may skip it if the file has
     /// neither setuid, setgid nor capabilities at that moment.
-    pub(crate) async fn setattr_after(
+    pub async fn setattr_after(
         &self,
         first: Preparation<'_>,
         ino: Ino,
@@ -244,7 +244,7 @@ impl Fs {
     }
 
     /// Stores the updated inode from the monitors' reply to a change in `session`.
-    pub(crate) fn told(&self, session: SessionId, attr: &Attr, changed: Changed) {
+    pub fn told(&self, session: SessionId, attr: &Attr, changed: Changed) {
         if let Some(file) = self.files.find(attr.ino) {
             let (mut state, mut attr) = (file.state.lock(), attr.clone());
             if self.session.id() != session {

@@ -1,7 +1,7 @@
 //! The [`Audit`] of the journal's rows for the mount's root and for removed inodes.
 
 use super::{Fs, Root};
-use crate::client::journal::audit::Audit;
+use crate::journal::audit::Audit;
 
 impl Fs {
     pub(crate) fn audit_root(&self, audit: &mut Audit) {

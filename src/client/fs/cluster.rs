@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use super::Fs;
-use crate::client::session::unpack;
-use crate::types::{Errno, Ino};
-use crate::wire::admin::{Request, Response};
+use crate::session::unpack;
+use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::wire::admin::{Request, Response};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a reply is reused. Assessing a cluster is expensive, and any user can ask in a loop.

@@ -1,20 +1,20 @@
 //! Attribute changes that this mount applies locally, under a file's grant or a directory's
 //! delegation.
 //!
-//! [`dirty_attrs`](crate::client::core::dirty_attrs) and
-//! [`deferred_ops`](crate::client::deferred_ops) explain why and when.
+//! [`dirty_attrs`](crate::core::dirty_attrs) and
+//! [`deferred_ops`](crate::deferred_ops) explain why and when.
 
 use super::Fs;
-use crate::client::core::dirty_attrs::merged;
-use crate::client::core::grant::Grant;
-use crate::client::file::{File, FileState};
-use crate::client::journal::requests;
-use crate::env::sometimes;
-use crate::types::limits::CAPABILITY;
-use crate::types::{Attr, Errno, FileKind, Ino};
-use crate::wire::lost_attrs::SPECIAL_BITS;
-use crate::wire::mutations::{AttrChanges, HeldAttrs, Op};
-use crate::wire::queries::Query;
+use crate::core::dirty_attrs::merged;
+use crate::core::grant::Grant;
+use crate::file::{File, FileState};
+use crate::journal::requests;
+use okapifs_protocol::types::limits::CAPABILITY;
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
+use okapifs_protocol::wire::lost_attrs::SPECIAL_BITS;
+use okapifs_protocol::wire::mutations::{AttrChanges, HeldAttrs, Op};
+use okapifs_protocol::wire::queries::Query;
+use okapifs_runtime::sometimes;
 
 /// Changes of attributes in the form in which this mount may apply them itself.
 #[derive(Clone, Copy)]

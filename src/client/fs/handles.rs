@@ -6,14 +6,14 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::{Fs, Handle, OpenMode};
-use crate::client::core::grant::Grant;
-use crate::client::core::losses::LossTracker;
-use crate::client::deferred_ops::delegations::DeferredOps;
-use crate::client::file::{File, FileState};
-use crate::client::files::{OpenFile, Reading};
-use crate::client::session::unpack;
-use crate::types::{Attr, Errno, Ino};
-use crate::wire::queries::{Answer, Query};
+use crate::core::grant::Grant;
+use crate::core::losses::LossTracker;
+use crate::deferred_ops::delegations::DeferredOps;
+use crate::file::{File, FileState};
+use crate::files::{OpenFile, Reading};
+use crate::session::unpack;
+use okapifs_protocol::types::{Attr, Errno, Ino};
+use okapifs_protocol::wire::queries::{Answer, Query};
 
 impl Fs {
     /// Opens a regular file.
@@ -165,7 +165,7 @@ impl Fs {
     }
 
     /// Fails with [`Errno::Io`] if a lock that was taken through the handle is lost.
-    pub(crate) fn check_handle(&self, handle: Handle) -> Result<(), Errno> {
+    pub fn check_handle(&self, handle: Handle) -> Result<(), Errno> {
         self.files.handle(handle).map(drop)
     }
 
@@ -178,7 +178,7 @@ impl Fs {
     }
 
     /// Like [`Self::fsync`], but does not send the file's access time early.
-    pub(crate) async fn fdatasync(&self, handle: Handle) -> Result<(), Errno> {
+    pub async fn fdatasync(&self, handle: Handle) -> Result<(), Errno> {
         let open = self.files.handle(handle)?;
         self.flusher.flush(&open.file).await;
         self.save_deferred_of(open.file.ino).await;
@@ -310,10 +310,7 @@ impl Fs {
 
     /// Serves `okapifs sync`: saves everything, and fails if any loss remains unreported. It then
     /// forgets those losses, provided that the program still `awaits_answer`.
-    pub(crate) async fn sync_and_report(
-        &self,
-        awaits_answer: impl FnOnce() -> bool,
-    ) -> Result<(), Errno> {
+    pub async fn sync_and_report(&self, awaits_answer: impl FnOnce() -> bool) -> Result<(), Errno> {
         let synced = self.sync_all().await;
         if self.session.is_revoked() {
             return Err(Errno::Io);

@@ -22,28 +22,28 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::{Fs, Handle, Root, Started};
-use crate::client::config::View;
-use crate::client::core::contact::Contact;
-use crate::client::deferred_ops::delegations::Unsaved;
-use crate::client::file::FileState;
-use crate::client::journal::{Dump, Duty, Journal};
-use crate::client::write::lost_found::LostFound;
-use crate::client::{reconnect, session};
-use crate::env::system::lock::RunLock;
-use crate::env::system::panics;
-use crate::env::task;
-use crate::types::timing::KERNEL_TIMEOUT;
-use crate::types::{Errno, Ino};
+use crate::config::View;
+use crate::core::contact::Contact;
+use crate::deferred_ops::delegations::Unsaved;
+use crate::file::FileState;
+use crate::journal::{Dump, Duty, Journal};
+use crate::write::lost_found::LostFound;
+use crate::{reconnect, session};
+use okapifs_protocol::types::timing::KERNEL_TIMEOUT;
+use okapifs_protocol::types::{Errno, Ino};
+use okapifs_runtime::system::lock::RunLock;
+use okapifs_runtime::system::panics;
+use okapifs_runtime::task;
 
 /// How long the kernel may cache a name. It starts its timeout only when the program's thread
 /// applies the reply.
-pub(in crate::client) const KERNEL_EXPIRY: Duration =
+pub(crate) const KERNEL_EXPIRY: Duration =
     KERNEL_TIMEOUT.saturating_add(Duration::from_millis(100));
 /// The delay after a freeze has failed because a background task had a change in flight.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// While this guard lives, the kernel has no names or attributes cached.
-pub(crate) struct Uncached<'a>(&'a Fs);
+pub struct Uncached<'a>(&'a Fs);
 
 impl Drop for Uncached<'_> {
     fn drop(&mut self) {
@@ -52,11 +52,11 @@ impl Drop for Uncached<'_> {
 }
 
 /// While this guard lives, the [`Dump`] stays accurate, provided that no call runs.
-pub(crate) struct Frozen<'a>(session::Frozen<'a>, &'a Journal);
+pub struct Frozen<'a>(session::Frozen<'a>, &'a Journal);
 
 impl Frozen<'_> {
     /// Keeps this process muted for good. It must exit without [`Fs::shutdown`].
-    pub(crate) fn give_up(self) {
+    pub fn give_up(self) {
         self.1.set_duty(Duty::Standby);
         std::mem::forget(self.0);
     }
@@ -64,29 +64,29 @@ impl Frozen<'_> {
 
 impl Fs {
     /// Returns true if the journal has all that a handover needs.
-    pub(crate) fn can_hand_over(&self) -> bool {
+    pub fn can_hand_over(&self) -> bool {
         self.journal().is_complete()
     }
 
     /// Returns the name and cluster of the certificate, and the mount's root. A successor must have
     /// the same.
-    pub(crate) fn identity(&self) -> (String, Ino) {
+    pub fn identity(&self) -> (String, Ino) {
         (self.config.credentials.identity().dns_name(), self.root())
     }
 
     /// Returns a copy of the descriptor of the run lock, for the next process.
-    pub(crate) fn share_run_lock(&self) -> io::Result<OwnedFd> {
+    pub fn share_run_lock(&self) -> io::Result<OwnedFd> {
         self.started().run_lock.lock().share()
     }
 
-    pub(in crate::client) fn release_run_lock(&self) {
+    pub(crate) fn release_run_lock(&self) {
         self.started().run_lock.lock().unshare();
     }
 
     /// Returns the shared leases, which pins the closed files that the kernel still uses, and lets
     /// the kernel's names and attributes expire. During the pause, invalidating them could wait for
     /// requests that only the successor would read.
-    pub(crate) async fn stop_kernel_caching(&self) -> Uncached<'_> {
+    pub async fn stop_kernel_caching(&self) -> Uncached<'_> {
         self.session.leases.is_leaving.store(true, Ordering::SeqCst);
         let uncached = Uncached(self);
         tokio::join!(self.return_leases(), tokio::time::sleep(KERNEL_EXPIRY));
@@ -95,7 +95,7 @@ impl Fs {
 
     /// Waits until the monitors have every change so far. Errors are recorded in the journal, and
     /// still reach the programs.
-    pub(crate) async fn save_all(self: &Arc<Self>) {
+    pub async fn save_all(self: &Arc<Self>) {
         let fs = Arc::clone(self);
         // A separate task, because the saving of attributes must not be cancelled.
         let saving = task::spawn(async move {
@@ -116,7 +116,7 @@ impl Fs {
 
     /// Runs `pause`, whose guard holds the kernel's requests back, and then [`Self::freeze`].
     /// Returns `None` if either step takes too long, or if the mount has to reconnect.
-    pub(crate) async fn pause_and_freeze<Paused>(
+    pub async fn pause_and_freeze<Paused>(
         self: &Arc<Self>,
         pause: impl Future<Output = io::Result<Paused>>,
         pause_timeout: Duration,
@@ -145,7 +145,7 @@ impl Fs {
 
     /// Saves everything and mutes this process. No call may run. Waits while the cluster cannot
     /// take the changes.
-    pub(crate) async fn freeze(self: &Arc<Self>) -> (Frozen<'_>, Dump) {
+    pub async fn freeze(self: &Arc<Self>) -> (Frozen<'_>, Dump) {
         loop {
             self.save_all().await;
             if let Some(frozen) = self.try_freeze() {
@@ -164,7 +164,7 @@ impl Fs {
     }
 
     /// Adopts the predecessor's state. Calls wait for the monitors until [`Self::take_over`].
-    pub(crate) async fn inherit(&self, dump: &Dump, run_lock: OwnedFd) {
+    pub async fn inherit(&self, dump: &Dump, run_lock: OwnedFd) {
         let _switching = self.session.switch_to(dump).await;
         self.restore();
         // Another mount that found this lock free would end the session.
@@ -172,7 +172,7 @@ impl Fs {
     }
 
     /// Like [`Self::start`] and [`Self::inherit`], for a client that was built on a journal.
-    pub(in crate::client) fn start_again(&self, view: &View, run_lock: OwnedFd) {
+    pub(crate) fn start_again(&self, view: &View, run_lock: OwnedFd) {
         self.restore();
         let Root(root) = self.journal().get(()).expect("a mount records its root");
         self.start_at(root, view, RunLock::inherit(&self.session.run_lock(), run_lock));
@@ -187,19 +187,19 @@ impl Fs {
     }
 
     /// Continues the session that the predecessor has given up.
-    pub(crate) fn take_over(&self) {
+    pub fn take_over(&self) {
         self.session.unmute();
     }
 
-    pub(crate) fn has_inherited(&self) -> bool {
+    pub fn has_inherited(&self) -> bool {
         self.journal().get::<session::SessionRow>(()).is_some_and(|row| row.pins_from > 0)
     }
 
-    pub(crate) fn journal(&self) -> &Journal {
+    pub fn journal(&self) -> &Journal {
         &self.session.journal
     }
 
-    pub(crate) fn handles_of(&self, ino: Ino) -> Vec<Handle> {
+    pub fn handles_of(&self, ino: Ino) -> Vec<Handle> {
         let is_open = self.files.find(ino).is_some_and(|file| file.state.lock().handles > 0);
         let all = if is_open { self.files.all_open() } else { Vec::new() };
         all.iter().filter(|open| open.file.ino == ino).map(|open| open.handle).collect()
@@ -207,7 +207,7 @@ impl Fs {
 
     /// Records a write error for each file whose mapped pages the kernel may have been writing
     /// back.
-    pub(crate) fn fail_mappings(&self) {
+    pub fn fail_mappings(&self) {
         for open in self.files.all_open().iter().filter(|open| open.mode.read && open.mode.write) {
             self.flusher.fail(open.file.ino, &mut open.file.state.lock(), Errno::Io);
         }
@@ -223,7 +223,7 @@ fn is_saved(state: &FileState) -> bool {
 }
 
 /// Parks the unsaved data of a journal from which no process will continue.
-pub(crate) fn park(journal: &Journal, run_dir: &Path, mountpoint: &str) {
+pub fn park(journal: &Journal, run_dir: &Path, mountpoint: &str) {
     let lost_found = LostFound::new(run_dir, mountpoint);
     let parked = panics::contain(|| {
         for (ino, _, replay) in journal.unsaved_data().iter().filter(|file| !file.2.is_empty()) {

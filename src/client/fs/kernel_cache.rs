@@ -8,17 +8,17 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::{Fs, OpenMode};
-use crate::client::core::grant::Grant;
-use crate::client::file::File;
-use crate::client::leases::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
-use crate::types::{Attr, DataVersion, FileKind, Ino};
+use crate::core::grant::Grant;
+use crate::file::File;
+use crate::leases::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
+use okapifs_protocol::types::{Attr, DataVersion, FileKind, Ino};
 
 /// How long the kernel may cache the metadata of a snapshot. It never changes, but the snapshot may
 /// be deleted.
 const UNCHANGING: Duration = Duration::from_secs(1);
 
-/// A guard that makes recalls skip a page: see [`page_lease`](crate::client::core::page_lease).
-pub(crate) struct LockedPage {
+/// A guard that makes recalls skip a page: see [`page_lease`](crate::core::page_lease).
+pub struct LockedPage {
     file: Arc<File>,
     page: Range<u64>,
 }
@@ -49,7 +49,7 @@ impl Fs {
     }
 
     /// Returns a guard for a write that may keep this page locked in the kernel until its reply.
-    pub(crate) fn lock_page(&self, ino: Ino, page: Range<u64>) -> LockedPage {
+    pub fn lock_page(&self, ino: Ino, page: Range<u64>) -> LockedPage {
         let file = self.files.get(ino);
         file.state.lock().lease.begin_write(page.clone());
         file.changed.notify_waiters();
@@ -59,7 +59,7 @@ impl Fs {
     /// Runs a write whose data the kernel has already copied into these pages. While it waits for
     /// another mount, the kernel may drop them and read them again, without that data. They are then
     /// dropped once more.
-    pub(crate) async fn write_through<T>(
+    pub async fn write_through<T>(
         &self,
         ino: Ino,
         pages: Range<u64>,
@@ -76,7 +76,7 @@ impl Fs {
     }
 
     /// Waits until the kernel has dropped the pages of a file that recalls have skipped.
-    pub(crate) async fn when_skipped_pages_dropped(&self, ino: Ino) {
+    pub async fn when_skipped_pages_dropped(&self, ino: Ino) {
         let mut skipped = self.session.leases.skipped.subscribe();
         let dropped = async { drop(skipped.wait_for(|inos| !inos.contains(&ino)).await) };
         // A page that takes longer is locked, and so has no data.
@@ -84,12 +84,12 @@ impl Fs {
     }
 
     /// Returns a counter that rises when this mount learns that another has changed an open file.
-    pub(crate) fn foreign_changes(&self, ino: Ino) -> u64 {
+    pub fn foreign_changes(&self, ino: Ino) -> u64 {
         self.files.find(ino).map_or(0, |file| file.state.lock().map.foreign_changes())
     }
 
     /// Returns how often a recall has stopped waiting for the kernel to drop pages.
-    pub(crate) fn page_timeouts(&self) -> u64 {
+    pub fn page_timeouts(&self) -> u64 {
         self.session.leases.page_timeouts.load(Ordering::Relaxed)
     }
 

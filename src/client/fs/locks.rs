@@ -3,12 +3,12 @@
 use bincode::{Decode, Encode};
 
 use super::{Fs, Handle};
-use crate::client::locks::Granted;
-use crate::client::session::unpack;
-use crate::types::{
+use crate::locks::Granted;
+use crate::session::unpack;
+use okapifs_protocol::types::{
     Conflict, Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
 };
-use crate::wire::queries::{Answer, Query};
+use okapifs_protocol::wire::queries::{Answer, Query};
 
 /// A program's request to lock or unlock a file; see [`LockRequest`].
 #[derive(Clone, Copy, Debug, Encode, Decode)]

@@ -45,39 +45,39 @@ use super::mutex::Mutex;
 use super::prefetch::scans::Ahead;
 use super::reconnect::Reconnector;
 use super::session::Session;
-use crate::client::net::counts::Counts;
-use crate::client::read::reader::Reader;
-use crate::client::write::flusher::Flusher;
-use crate::env::system::lock::RunLock;
-use crate::types::limits::SNAPDIR;
-use crate::types::{Attr, Errno, Ino};
-use crate::wire::queries::Space;
+use crate::net::counts::Counts;
+use crate::read::reader::Reader;
+use crate::write::flusher::Flusher;
+use okapifs_protocol::types::limits::SNAPDIR;
+use okapifs_protocol::types::{Attr, Errno, Ino};
+use okapifs_protocol::wire::queries::Space;
+use okapifs_runtime::system::lock::RunLock;
 
 pub use args::{Allocate, Caller, Handle, Listing, NewInode, OpenMode, Place, Seek, SetAttr};
-pub(crate) use attrs::Changed;
+pub use attrs::Changed;
 pub(super) use handover::KERNEL_EXPIRY;
-pub(crate) use handover::{Frozen, park};
+pub use handover::{Frozen, park};
 pub use locks::Lock;
-pub(crate) use prepare::{Preparation, Prepare};
-pub(crate) use requester::Requester;
+pub use prepare::{Preparation, Prepare};
+pub use requester::Requester;
 pub(super) use snapshots::keep_snapshots;
-pub(crate) use writing::Origin;
+pub use writing::Origin;
 
 pub use super::snapshot_dir::SnapshotHold;
 
 /// A mounted filesystem.
 pub struct Fs {
     pub(super) config: Config,
-    pub(crate) memory: MemoryBudget,
-    pub(crate) session: Arc<Session>,
-    pub(crate) flusher: Arc<Flusher>,
+    pub memory: MemoryBudget,
+    pub session: Arc<Session>,
+    pub flusher: Arc<Flusher>,
     pub(super) grants: Arc<Grants>,
     pub(super) reader: Arc<Reader>,
-    pub(crate) files: Arc<Files>,
-    pub(crate) counts: Arc<Counts>,
-    pub(crate) locks: Arc<Locks>,
-    pub(crate) accesses: Arc<Accesses>,
-    pub(crate) activity: Arc<Activity>,
+    pub files: Arc<Files>,
+    pub counts: Arc<Counts>,
+    pub locks: Arc<Locks>,
+    pub accesses: Arc<Accesses>,
+    pub activity: Arc<Activity>,
     pub(super) ahead: Ahead,
     pub(super) removed: Removed,
     root_seen: RootSeen,
@@ -209,7 +209,7 @@ impl Fs {
     }
 
     /// Returns true if the mount has the option `dirsync` or `sync`.
-    pub(crate) fn is_dirsync(&self) -> bool {
+    pub fn is_dirsync(&self) -> bool {
         self.started().view.dirsync
     }
 
@@ -224,12 +224,12 @@ impl Fs {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 mod audit;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl Fs {
-    pub(crate) fn session_id(&self) -> crate::types::SessionId {
+    pub fn session_id(&self) -> okapifs_protocol::types::SessionId {
         self.session.id()
     }
 }

@@ -3,21 +3,21 @@
 use std::sync::Arc;
 
 use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
-use crate::client::core::losses::{Effect, Name};
-use crate::client::file::File;
-use crate::client::files::{CREATION, Unlinking};
-use crate::client::journal::requests::{self, Step};
-use crate::client::locks::wal::Database;
-use crate::client::rider::Rider;
-use crate::client::session::{unpack, wrong_reply};
-use crate::env::sometimes;
-use crate::types::limits::NAME_MAX;
-use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
-use crate::wire::metadata::MUTATIONS_MAX;
-use crate::wire::mutations::{
+use crate::core::losses::{Effect, Name};
+use crate::file::File;
+use crate::files::{CREATION, Unlinking};
+use crate::journal::requests::{self, Step};
+use crate::locks::wal::Database;
+use crate::rider::Rider;
+use crate::session::{unpack, wrong_reply};
+use okapifs_protocol::types::limits::NAME_MAX;
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId};
+use okapifs_protocol::wire::metadata::MUTATIONS_MAX;
+use okapifs_protocol::wire::mutations::{
     Create, LastPiece, Op, Removed, Rename, RenameMode, Reply, TmpFile, Whiteout,
 };
-use crate::wire::queries::{Answer, DirEntry, Query};
+use okapifs_protocol::wire::queries::{Answer, DirEntry, Query};
+use okapifs_runtime::sometimes;
 
 impl Fs {
     /// Looks up a name in a directory.
@@ -237,7 +237,7 @@ impl Fs {
     /// Like [`Self::rename`]. With an owner for a `whiteout`, it atomically leaves one under the
     /// old name. Returns the inode that has the new name, and after an exchange also the other one.
     /// Returns neither if an earlier process has made the change.
-    pub(crate) async fn move_entries(
+    pub async fn move_entries(
         &self,
         names: [Name<'_>; 2],
         mode: RenameMode,
@@ -303,7 +303,7 @@ impl Fs {
     }
 
     /// Lists the entries of a directory that follow `after`, which is the
-    /// [`crate::wire::queries::DirEntry::next`] of the last entry, or 0 to start.
+    /// [`okapifs_protocol::wire::queries::DirEntry::next`] of the last entry, or 0 to start.
     pub async fn readdir(
         &self,
         dir: Ino,

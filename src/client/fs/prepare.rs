@@ -5,14 +5,14 @@
 
 use futures::future::BoxFuture;
 
-use crate::types::Errno;
+use okapifs_protocol::types::Errno;
 
 /// The step must not change the file's content or mtime, or ask for its grant.
-pub(crate) trait Prepare: Sync {
+pub trait Prepare: Sync {
     fn run(&self) -> BoxFuture<'_, Result<(), Errno>>;
 }
 
-pub(crate) type Preparation<'a> = Option<&'a dyn Prepare>;
+pub type Preparation<'a> = Option<&'a dyn Prepare>;
 
 /// Runs the step, if there is one. The caller holds the grant until its change is complete.
 pub(super) async fn prepare(first: Preparation<'_>) -> Result<(), Errno> {

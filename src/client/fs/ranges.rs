@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use super::prepare::{Preparation, prepare};
 use super::{Allocate, Fs, Handle, Seek};
-use crate::client::core::change_error::ChangeError;
-use crate::client::core::layers::Source;
-use crate::client::core::losses::Effect;
-use crate::client::core::{BLOCK64, block_start};
-use crate::client::file::{File, FileState};
-use crate::client::journal::requests::{Receipt, Step, without_receipts};
-use crate::client::session::unpack;
-use crate::types::limits::FILE_BYTES_MAX;
-use crate::types::{Attr, Errno, Ino, SessionId, Timestamp, VolumeId};
-use crate::wire::mutations::{CloneRange, Op, Reply};
+use crate::core::change_error::ChangeError;
+use crate::core::layers::Source;
+use crate::core::losses::Effect;
+use crate::core::{BLOCK64, block_start};
+use crate::file::{File, FileState};
+use crate::journal::requests::{Receipt, Step, without_receipts};
+use crate::session::unpack;
+use okapifs_protocol::types::limits::FILE_BYTES_MAX;
+use okapifs_protocol::types::{Attr, Errno, Ino, SessionId, Timestamp, VolumeId};
+use okapifs_protocol::wire::mutations::{CloneRange, Op, Reply};
 
 /// The number of file bytes in which `lseek` first searches the map for data or a hole. The window
 /// then grows.
@@ -36,7 +36,7 @@ impl Fs {
     }
 
     /// Like [`Self::fallocate`], but runs `first` under the same grant.
-    pub(crate) async fn fallocate_after(
+    pub async fn fallocate_after(
         &self,
         first: Preparation<'_>,
         handle: Handle,
@@ -149,7 +149,7 @@ impl Fs {
     }
 
     /// Like [`Self::copy_range`], but runs `step` under the same grant of the target.
-    pub(crate) async fn copy_range_after(
+    pub async fn copy_range_after(
         &self,
         step: Preparation<'_>,
         (from, from_offset): (Handle, u64),
@@ -479,7 +479,7 @@ impl Fs {
     }
 }
 
-/// Ends a [`Cut`](crate::client::write::core::cut::Cut) however its call ends.
+/// Ends a [`Cut`](crate::write::core::cut::Cut) however its call ends.
 struct Cutting<'a> {
     fs: &'a Fs,
     file: &'a Arc<File>,

@@ -4,12 +4,12 @@
 use std::sync::atomic::Ordering;
 
 use super::Fs;
-use crate::types::{Attr, Errno, FileKind, Ino};
-use crate::wire::queries::Query;
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
+use okapifs_protocol::wire::queries::Query;
 
 impl Fs {
     /// Returns true if a lookup that finds this inode must [pin](Self::pin_for_use) it.
-    pub(crate) fn needs_pin(&self, attr: &Attr) -> bool {
+    pub fn needs_pin(&self, attr: &Attr) -> bool {
         attr.kind == FileKind::Regular && !(self.is_leased(attr.ino) && self.has_name(attr.ino))
     }
 
@@ -28,7 +28,7 @@ impl Fs {
 
     /// Returns true if another mount cannot remove the file without a recall, which pins it if the
     /// kernel is using it. Leases do not outlast a handover.
-    pub(crate) fn is_leased(&self, ino: Ino) -> bool {
+    pub fn is_leased(&self, ino: Ino) -> bool {
         let leases = &self.session.leases;
         ino.is_past()
             || !leases.is_leaving.load(Ordering::SeqCst) && leases.cache.lock().contains(ino)
@@ -43,7 +43,7 @@ impl Fs {
     }
 
     /// Pins a file until [`Self::forget`]. Returns false if another mount has removed it.
-    pub(crate) async fn pin_for_use(&self, ino: Ino) -> bool {
+    pub async fn pin_for_use(&self, ino: Ino) -> bool {
         self.refers(ino);
         let file = self.files.get(ino);
         if file.state.lock().pin.is_confirmed() {
@@ -55,7 +55,7 @@ impl Fs {
     }
 
     /// The closed files that are pinned because the kernel may refer to them.
-    pub(crate) fn referred(&self) -> Vec<Ino> {
+    pub fn referred(&self) -> Vec<Ino> {
         let files = self.files.all().into_iter().filter(|file| {
             let state = file.state.lock();
             state.is_referred && state.handles == 0
@@ -64,17 +64,17 @@ impl Fs {
     }
 
     /// Whether a file is among [`Self::referred`], or would be if it were closed.
-    pub(crate) fn is_referred(&self, ino: Ino) -> bool {
+    pub fn is_referred(&self, ino: Ino) -> bool {
         self.files.find(ino).is_some_and(|file| file.state.lock().is_referred)
     }
 
     /// Whether this mount removed the last name of a regular file that the kernel still knows.
-    pub(crate) fn was_removed_here(&self, ino: Ino) -> bool {
+    pub fn was_removed_here(&self, ino: Ino) -> bool {
         self.removed.find(ino).is_some()
     }
 
     /// The last attributes of an inode that the kernel still knows, if the inode has been removed.
-    pub(crate) async fn if_removed(&self, ino: Ino) -> Option<Attr> {
+    pub async fn if_removed(&self, ino: Ino) -> Option<Attr> {
         match self.session.query(Query::Attr { ino }).await {
             Err(Errno::Stale) => self.last_of(ino).await,
             _ => None,
@@ -82,12 +82,12 @@ impl Fs {
     }
 
     /// Returns true if another mount has changed a directory a moment ago, or is about to.
-    pub(crate) fn is_contended(&self, dir: Ino) -> bool {
+    pub fn is_contended(&self, dir: Ino) -> bool {
         self.session.leases.is_contended(dir, self.session.monotonic())
     }
 
     /// The inode that has this name, if the cache knows it.
-    pub(crate) fn cached_ino(&self, parent: Ino, name: &[u8]) -> Option<Ino> {
+    pub fn cached_ino(&self, parent: Ino, name: &[u8]) -> Option<Ino> {
         self.session.leases.named(parent, name, &self.session.shared_term()?)
     }
 }

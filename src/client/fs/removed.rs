@@ -9,14 +9,14 @@
 //! Before another host removes an inode, the monitors recall its lease. The attributes are then
 //! remembered too, in case the inode is removed.
 
-use crate::client::journal::{Journal, JournaledMap, tables};
-use crate::client::mutex::Mutex;
-use crate::types::{Attr, Ino, Timestamp};
-use crate::wire::mutations::AttrChanges;
+use crate::journal::{Journal, JournaledMap, tables};
+use crate::mutex::Mutex;
+use okapifs_protocol::types::{Attr, Ino, Timestamp};
+use okapifs_protocol::wire::mutations::AttrChanges;
 
 tables!(Removed: Ino => Attr);
 
-pub(in crate::client) struct Removed {
+pub(crate) struct Removed {
     pub(super) inodes: Mutex<JournaledMap<Attr>>,
 }
 
@@ -26,7 +26,7 @@ impl Removed {
     }
 
     /// Remembers an inode whose last name was removed, or may be soon.
-    pub(in crate::client) fn remember(&self, attr: Attr) {
+    pub(crate) fn remember(&self, attr: Attr) {
         self.inodes.lock().insert(attr.ino, Attr { nlink: 0, ..attr });
     }
 

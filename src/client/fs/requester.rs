@@ -5,17 +5,17 @@ tokio::task_local! {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Requester {
+pub struct Requester {
     /// The thread's ID, or 0 if it is unknown.
-    pub(crate) thread: u32,
+    pub thread: u32,
     /// The NFS server's clients outlive a crash of this machine, and expect every change of
     /// metadata to be durable.
-    pub(crate) is_nfs_server: bool,
+    pub is_nfs_server: bool,
 }
 
 impl Requester {
     /// Runs a call on behalf of this thread.
-    pub(crate) fn run<F: Future>(self, call: F) -> impl Future<Output = F::Output> {
+    pub fn run<F: Future>(self, call: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, call)
     }
 

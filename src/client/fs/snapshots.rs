@@ -1,19 +1,19 @@
 //! Operations on the `.snapshot` directory.
 //!
 //! Every directory of a volume with snapshots has one: see
-//! [`snapshot_dir`](crate::client::snapshot_dir).
+//! [`snapshot_dir`](crate::snapshot_dir).
 
 use std::sync::Arc;
 
 use super::{Fs, Listing};
-use crate::client::session::{Session, unpack};
-use crate::client::snapshot_dir::{Shown, SnapshotHold};
-use crate::env::sometimes;
-use crate::types::limits::SNAPDIR;
-use crate::types::{Attr, Errno, FileKind, Gates, Ino};
-use crate::wire::metadata::MUTATIONS_MAX;
-use crate::wire::mirrors::TEMPORARY;
-use crate::wire::queries::{Answer, DirEntry, OPEN_SNAPSHOT_INTERVAL, Query};
+use crate::session::{Session, unpack};
+use crate::snapshot_dir::{Shown, SnapshotHold};
+use okapifs_protocol::types::limits::SNAPDIR;
+use okapifs_protocol::types::{Attr, Errno, FileKind, Gates, Ino};
+use okapifs_protocol::wire::metadata::MUTATIONS_MAX;
+use okapifs_protocol::wire::mirrors::TEMPORARY;
+use okapifs_protocol::wire::queries::{Answer, DirEntry, OPEN_SNAPSHOT_INTERVAL, Query};
+use okapifs_runtime::sometimes;
 
 /// The position of the first entry, after `.` and `..`.
 const FIRST: u64 = 3;
@@ -99,25 +99,25 @@ impl Fs {
 
     /// Returns a number that changes when a listing of this directory must be fetched again,
     /// because the mount may soon forget its inodes. That happens only in snapshots.
-    pub(crate) fn listing_generation(&self, dir: Ino) -> u64 {
+    pub fn listing_generation(&self, dir: Ino) -> u64 {
         if dir.is_past() { self.session.past.generation() } else { 0 }
     }
 
     /// Forgets the inodes in snapshots that are no longer recent, and that the kernel does not
     /// know.
-    pub(crate) fn forget_old_snapshot_inodes(&self, is_in_kernel: impl Fn(Ino) -> bool) {
+    pub fn forget_old_snapshot_inodes(&self, is_in_kernel: impl Fn(Ino) -> bool) {
         let past = &self.session.past;
         past.age().into_iter().filter(|ino| !is_in_kernel(*ino)).for_each(|ino| past.forget(ino));
     }
 
     /// Returns true if this is a `.snapshot` directory.
-    pub(crate) fn lists_snapshots(&self, dir: Ino) -> bool {
+    pub fn lists_snapshots(&self, dir: Ino) -> bool {
         self.session.past.listed(dir).is_some()
     }
 
     /// Returns the gates of an inode in a snapshot, once for each path by which it was found. The
     /// answer is never cached, so that a `chmod` on any machine counts at once.
-    pub(crate) async fn gates(&self, ino: Ino) -> Result<Vec<Gates>, Errno> {
+    pub async fn gates(&self, ino: Ino) -> Result<Vec<Gates>, Errno> {
         if self.lists_snapshots(ino) {
             return Ok(vec![Gates::default()]);
         }

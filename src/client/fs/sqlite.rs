@@ -1,22 +1,22 @@
 //! Refuses changes to the files beside a SQLite database on which a program has lost its lock.
 //!
-//! Those files may belong to another mount's transaction by now. [`wal`](crate::client::locks::wal)
+//! Those files may belong to another mount's transaction by now. [`wal`](crate::locks::wal)
 //! has the rules. A change makes these checks in each attempt, because the lock can be lost while
 //! the change waits.
 
 use std::sync::atomic::Ordering;
 
 use super::{Fs, Handle};
-use crate::client::core::losses::Name;
-use crate::client::locks::wal::{Database, WalFile};
-use crate::client::session::unpack;
-use crate::types::{Errno, Ino};
-use crate::wire::queries::{Answer, Query};
+use crate::core::losses::Name;
+use crate::locks::wal::{Database, WalFile};
+use crate::session::unpack;
+use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::wire::queries::{Answer, Query};
 
 impl Fs {
     /// Fails if the name is a [`WalFile`] of a database on which a program has lost any lock, or if
     /// [`Self::may_change_name`] fails.
-    pub(in crate::client) async fn may_remove(&self, dir: Ino, name: &[u8]) -> Result<(), Errno> {
+    pub(crate) async fn may_remove(&self, dir: Ino, name: &[u8]) -> Result<(), Errno> {
         let Some((_, database)) = WalFile::parse(name) else {
             return self.may_change_name((dir, name)).await;
         };

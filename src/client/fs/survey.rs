@@ -1,17 +1,17 @@
-//! Forwards the [surveys](crate::wire::survey) of `okapifs diff`, `mirror` and `du`.
+//! Forwards the [surveys](okapifs_protocol::wire::survey) of `okapifs diff`, `mirror` and `du`.
 
 use data_encoding::HEXLOWER;
 
 use super::Fs;
-use crate::client::session::unpack;
-use crate::types::Errno;
-use crate::wire::queries::{Answer, Query};
-use crate::wire::survey::{Page, Step};
-use crate::wire::{decode, encode};
+use crate::session::unpack;
+use okapifs_protocol::types::Errno;
+use okapifs_protocol::wire::queries::{Answer, Query};
+use okapifs_protocol::wire::survey::{Page, Step};
+use okapifs_protocol::wire::{decode, encode};
 
 impl Fs {
     /// Returns one page of a survey, with its names decrypted.
-    pub(crate) async fn survey(&self, step: Step) -> Result<Page, Errno> {
+    pub async fn survey(&self, step: Step) -> Result<Page, Errno> {
         let mut page = unpack!(Answer::Survey, self.session.query(Query::Survey(step)).await)?;
         self.session.decrypt_page(&mut page).await?;
         Ok(page)

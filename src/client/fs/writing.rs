@@ -7,25 +7,25 @@ use bytes::Bytes;
 
 use super::prepare::{Preparation, prepare};
 use super::{Fs, Handle, Place};
-use crate::client::core::change_error::ChangeError;
-use crate::client::core::layers::{Segment, Source};
-use crate::client::core::losses::Effect;
-use crate::client::core::{BLOCK64, block_start};
-use crate::client::file::{File, FileState};
-use crate::client::files::OpenFile;
-use crate::client::journal::requests::{Receipt, Step, without_receipts};
-use crate::client::write::admission::{Admission, Demand, Earmark};
-use crate::env::sometimes;
-use crate::types::level::CTIME_LEVEL;
-use crate::types::limits::FILE_BYTES_MAX;
-use crate::types::{Errno, SessionId, Timestamp};
+use crate::core::change_error::ChangeError;
+use crate::core::layers::{Segment, Source};
+use crate::core::losses::Effect;
+use crate::core::{BLOCK64, block_start};
+use crate::file::{File, FileState};
+use crate::files::OpenFile;
+use crate::journal::requests::{Receipt, Step, without_receipts};
+use crate::write::admission::{Admission, Demand, Earmark};
+use okapifs_protocol::types::level::CTIME_LEVEL;
+use okapifs_protocol::types::limits::FILE_BYTES_MAX;
+use okapifs_protocol::types::{Errno, SessionId, Timestamp};
+use okapifs_runtime::sometimes;
 
 /// A write's mtime may be this many seconds ahead of the clock, so that it follows the file's ctime.
 const AHEAD_MAX_S: i64 = 1;
 
 /// The source of a write.
 #[derive(Clone, Copy)]
-pub(crate) enum Origin<'a> {
+pub enum Origin<'a> {
     /// A program's call, with the work that must run first under the same grant.
     Call(Preparation<'a>),
     /// The kernel's writeback of mapped pages. It is never throttled, because a recall of any file
@@ -47,7 +47,7 @@ impl Fs {
     }
 
     /// Like [`Self::write`], for a write of any origin.
-    pub(crate) async fn write_from(
+    pub async fn write_from(
         &self,
         origin: Origin<'_>,
         handle: Handle,

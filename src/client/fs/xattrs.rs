@@ -7,17 +7,17 @@ use data_encoding::HEXLOWER;
 use md5::{Digest, Md5};
 
 use super::Fs;
-use crate::client::core::acl_ids::AclIds;
-use crate::client::file::File;
-use crate::client::journal::requests;
-use crate::client::session::{unpack, wrong_reply};
-use crate::env::task;
-use crate::types::acl::{ACCESS_ACL, Acl, apply_mode, is_acl};
-use crate::types::limits::REVOKED_ATTRIBUTE;
-use crate::types::{Attr, DataVersion, Errno, Extent, FileKind, Ino, Sealing};
-use crate::wire::mutations::{AttrChanges, Op, XattrMode};
-use crate::wire::queries::{Answer, MapSlice, Query};
-use crate::wire::{feed, survey};
+use crate::core::acl_ids::AclIds;
+use crate::file::File;
+use crate::journal::requests;
+use crate::session::{unpack, wrong_reply};
+use okapifs_protocol::types::acl::{ACCESS_ACL, Acl, apply_mode, is_acl};
+use okapifs_protocol::types::limits::REVOKED_ATTRIBUTE;
+use okapifs_protocol::types::{Attr, DataVersion, Errno, Extent, FileKind, Ino, Sealing};
+use okapifs_protocol::wire::mutations::{AttrChanges, Op, XattrMode};
+use okapifs_protocol::wire::queries::{Answer, MapSlice, Query};
+use okapifs_protocol::wire::{feed, survey};
+use okapifs_runtime::task;
 
 /// The prefix of the virtual attributes.
 const OURS: &[u8] = b"user.okapifs.";

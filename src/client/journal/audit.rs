@@ -14,18 +14,18 @@ use std::fmt::{Debug, Display};
 use super::mutations::SlotRow;
 use super::rows::groups;
 use super::{Duty, Journal, JournaledMap, Row, Table};
-use crate::client::Fs;
-use crate::types::{SessionId, Slot, SlotSeq};
-use crate::wire::encode_unbounded;
+use crate::Fs;
+use okapifs_protocol::types::{SessionId, Slot, SlotSeq};
+use okapifs_protocol::wire::encode_unbounded;
 
-pub(crate) struct Audit {
-    pub(in crate::client) journal: Journal,
+pub struct Audit {
+    pub(crate) journal: Journal,
     /// The table that is being compared.
     table: Table,
     /// Each begins with the name of its table.
-    pub(crate) differences: Vec<String>,
+    pub differences: Vec<String>,
     /// The number of rows and files that were visited.
-    pub(crate) cost: usize,
+    pub cost: usize,
 }
 
 /// Runs every arm of an exhaustive `match` on [`Table`], so that a new table needs a comparison.
@@ -43,7 +43,7 @@ macro_rules! for_each_table {
 impl Audit {
     /// Returns `None` if the mount is reconnecting, handing over or ending, or has no usable
     /// journal.
-    pub(crate) fn of(fs: &Fs) -> Option<Self> {
+    pub fn of(fs: &Fs) -> Option<Self> {
         let journal = fs.journal().clone();
         let is_ending = matches!(journal.duty(), Duty::Closing | Duty::Closed);
         if is_ending || !journal.is_complete() || !fs.session.can_be_audited() {
@@ -96,23 +96,18 @@ impl Audit {
         }
     }
 
-    pub(in crate::client) fn report(&mut self, key: impl Debug, difference: impl Display) {
+    pub(crate) fn report(&mut self, key: impl Debug, difference: impl Display) {
         self.differences.push(format!("{:?}, {key:?}: {difference}", self.table));
     }
 
-    pub(in crate::client) fn compare<T: PartialEq + Debug>(
-        &mut self,
-        key: impl Debug,
-        recorded: T,
-        live: T,
-    ) {
+    pub(crate) fn compare<T: PartialEq + Debug>(&mut self, key: impl Debug, recorded: T, live: T) {
         if recorded != live {
             self.report(key, format_args!("the journal has {recorded:?}, the mount has {live:?}"));
         }
     }
 
     /// Requires the same keys on both sides, with the same values.
-    pub(in crate::client) fn compare_all<K: Ord + Debug, T: PartialEq + Debug>(
+    pub(crate) fn compare_all<K: Ord + Debug, T: PartialEq + Debug>(
         &mut self,
         recorded: impl IntoIterator<Item = (K, T)>,
         live: impl IntoIterator<Item = (K, T)>,
@@ -125,7 +120,7 @@ impl Audit {
     }
 
     /// Requires the table to have exactly these rows.
-    pub(in crate::client) fn compare_rows<'a, R: Row<Key: Ord + Debug> + Debug + 'a>(
+    pub(crate) fn compare_rows<'a, R: Row<Key: Ord + Debug> + Debug + 'a>(
         &mut self,
         live: impl IntoIterator<Item = (R::Key, &'a R)>,
     ) {
@@ -137,17 +132,14 @@ impl Audit {
     }
 
     /// Such a map records its own changes, but a new process can forget to inherit it.
-    pub(in crate::client) fn compare_map<R: Row<Key: Ord + Debug> + Debug>(
-        &mut self,
-        live: &JournaledMap<R>,
-    ) {
+    pub(crate) fn compare_map<R: Row<Key: Ord + Debug> + Debug>(&mut self, live: &JournaledMap<R>) {
         self.compare_rows(live.iter().map(|(key, row)| (*key, row)));
     }
 
     /// Compares a table's only row, which contains hash sets. Decoding would create such sets, and
     /// their order differs between processes, so this compares the sorted bytes. It ignores zeros,
     /// because a missing row stands for the default value.
-    pub(in crate::client) fn compare_unordered<R: Row<Key = ()> + Debug>(&mut self, live: &R) {
+    pub(crate) fn compare_unordered<R: Row<Key = ()> + Debug>(&mut self, live: &R) {
         let stored = self.journal.read(|rows| rows.0.get((R::TABLE as u32, 0, 0)).map(Vec::from));
         let [recorded, encoded] =
             [stored.unwrap_or_default(), encode_unbounded(live)].map(|mut bytes| {
@@ -162,7 +154,7 @@ impl Audit {
     }
 
     /// Reports the table's rows unless `is_needed` accepts the first number of their keys.
-    pub(in crate::client) fn allow_only(&mut self, is_needed: impl Fn(u64) -> bool) {
+    pub(crate) fn allow_only(&mut self, is_needed: impl Fn(u64) -> bool) {
         let keys = groups(self.table, 0..=u64::MAX);
         let numbers: BTreeSet<u64> =
             self.journal.read(|rows| rows.0.range(keys).map(|(key, _)| key.1).collect());
@@ -172,10 +164,7 @@ impl Audit {
     }
 
     /// Returns the free slots of a session that have a row, and the number of those in flight.
-    pub(in crate::client) fn recorded_slots(
-        &self,
-        session: SessionId,
-    ) -> (Vec<(Slot, SlotSeq)>, usize) {
+    pub(crate) fn recorded_slots(&self, session: SessionId) -> (Vec<(Slot, SlotSeq)>, usize) {
         let (mut free, mut in_flight) = (Vec::new(), 0);
         for ((owner, slot), row) in self.journal.all::<SlotRow>() {
             match row {

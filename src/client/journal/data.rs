@@ -13,13 +13,13 @@ use bytes::Bytes;
 use super::requests::{Receipt, Step};
 use super::rows::groups;
 use super::{Journal, Rows, Table, tables};
-use crate::client::core::{BLOCK64, block_start};
-use crate::client::file::FileState;
-use crate::client::write::core::replay::{DIRTY, Replay};
-use crate::env::knob;
-use crate::env::system::shared_table::Key;
-use crate::types::{DataVersion, Ino, SessionId, Timestamp};
-use crate::wire::lost_attrs::LostAttrs;
+use crate::core::{BLOCK64, block_start};
+use crate::file::FileState;
+use crate::write::core::replay::{DIRTY, Replay};
+use okapifs_protocol::types::{DataVersion, Ino, SessionId, Timestamp};
+use okapifs_protocol::wire::lost_attrs::LostAttrs;
+use okapifs_runtime::knob;
+use okapifs_runtime::system::shared_table::Key;
 
 /// A row of data begins with the time of the write, in nanoseconds.
 type Born = [u8; 8];
@@ -134,7 +134,7 @@ impl Journal {
     }
 
     /// Returns each file's unsaved data, and the session in which it was written.
-    pub(crate) fn unsaved_data(&self) -> Vec<(Ino, SessionId, Replay)> {
+    pub fn unsaved_data(&self) -> Vec<(Ino, SessionId, Replay)> {
         self.read(|rows| {
             let replay =
                 |(ino, file): (Ino, DirtyFile)| (ino, file.session, rows.replay(ino, file));

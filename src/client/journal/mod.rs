@@ -25,8 +25,8 @@
 //! without a name, so no other process can ask for them.
 
 pub(super) mod data;
-pub(crate) mod mutations;
-pub(crate) mod requests;
+pub mod mutations;
+pub mod requests;
 mod rows;
 
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -38,10 +38,10 @@ use std::{fmt, io};
 
 use bincode::{Decode, Encode};
 
-pub(crate) use self::rows::{JournaledMap, Row, RowKey, Rows};
-use crate::client::mutex::{Mutex, rank};
-use crate::env::system::shared_table::{Key, Memory, SharedTable};
-use crate::env::{is_killed, may_be_killed};
+pub use self::rows::{JournaledMap, Row, RowKey, Rows};
+use crate::mutex::{Mutex, rank};
+use okapifs_runtime::system::shared_table::{Key, Memory, SharedTable};
+use okapifs_runtime::{is_killed, may_be_killed};
 
 /// How often the memory of removed rows is returned to the kernel.
 const TRIM_INTERVAL: Duration = Duration::from_secs(4);
@@ -53,7 +53,7 @@ const DEATHS_MAX: u64 = 5;
 /// An upgrade passes rows from one release to the next under their table's position in this list.
 /// So add a table only at the end, and expect it to be empty after an upgrade.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Table {
+pub enum Table {
     // The session.
     Session,
     Settings,
@@ -120,7 +120,7 @@ enum Word {
 
 /// The responsibility of the journal's process for the kernel connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Duty {
+pub enum Duty {
     /// Another process answers for the connection.
     Standby,
     Serving,
@@ -132,7 +132,7 @@ pub(crate) enum Duty {
 
 /// Why no new process may continue from a journal.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unusable {
+pub enum Unusable {
     #[error("it was not serving the mountpoint")]
     NotServing,
     #[error("its journal has overflowed")]
@@ -143,7 +143,7 @@ pub(crate) enum Unusable {
 
 /// Clones share one journal. The default journal records nothing.
 #[derive(Clone, Default)]
-pub(crate) struct Journal(Option<Arc<Shared>>);
+pub struct Journal(Option<Arc<Shared>>);
 
 struct Shared {
     memory: Arc<Memory>,
@@ -153,7 +153,7 @@ struct Shared {
 
 /// A copy of all rows, for the process that takes over in an upgrade.
 #[derive(Debug, Encode, Decode)]
-pub(crate) struct Dump {
+pub struct Dump {
     rows: Vec<(Key, Vec<u8>)>,
     latest_request: u64,
 }
@@ -171,7 +171,7 @@ impl Journal {
     }
 
     /// Opens the journal of a process that has died.
-    pub(crate) fn open(descriptor: OwnedFd) -> io::Result<Self> {
+    pub fn open(descriptor: OwnedFd) -> io::Result<Self> {
         SharedTable::open(descriptor).map(Self::of)
     }
 
@@ -180,12 +180,12 @@ impl Journal {
         Self(Some(Arc::new(Shared { memory, rows: Mutex::new(Rows(table)) })))
     }
 
-    pub(crate) fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+    pub fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         Some(self.0.as_ref()?.memory.descriptor())
     }
 
     /// Changes any number of rows atomically.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut Rows)) {
+    pub fn update(&self, change: impl FnOnce(&mut Rows)) {
         let Some(shared) = self.shared() else { return };
         let mut rows = shared.rows.lock();
         change(&mut rows);
@@ -195,20 +195,20 @@ impl Journal {
         }
     }
 
-    pub(crate) fn put<R: Row>(&self, key: R::Key, row: &R) {
+    pub fn put<R: Row>(&self, key: R::Key, row: &R) {
         self.update(|rows| rows.put(key, row));
     }
 
-    pub(crate) fn remove<R: Row>(&self, key: R::Key) {
+    pub fn remove<R: Row>(&self, key: R::Key) {
         self.update(|rows| rows.remove::<R>(key));
     }
 
-    pub(crate) fn get<R: Row>(&self, key: R::Key) -> Option<R> {
+    pub fn get<R: Row>(&self, key: R::Key) -> Option<R> {
         self.read(|rows| rows.get(key))
     }
 
     /// Returns a table's rows in the order of their keys.
-    pub(crate) fn all<R: Row>(&self) -> Vec<(R::Key, R)> {
+    pub fn all<R: Row>(&self) -> Vec<(R::Key, R)> {
         self.read(|rows| rows.all().collect())
     }
 
@@ -235,12 +235,12 @@ impl Journal {
         self.0.as_ref().is_some_and(|shared| shared.memory.is_complete())
     }
 
-    pub(crate) fn duty(&self) -> Duty {
+    pub fn duty(&self) -> Duty {
         let mut all = [Duty::Standby, Duty::Serving, Duty::Closed].into_iter();
         all.find(|duty| *duty as u64 == self.load(Word::Duty)).unwrap_or(Duty::Closing)
     }
 
-    pub(crate) fn set_duty(&self, duty: Duty) {
+    pub fn set_duty(&self, duty: Duty) {
         self.store(Word::Duty, duty as u64);
     }
 
@@ -250,18 +250,18 @@ impl Journal {
     }
 
     /// Call this just before the mount is given up.
-    pub(crate) fn name_successor(&self, pid: u32) {
+    pub fn name_successor(&self, pid: u32) {
         self.store(Word::Successor, pid.into());
     }
 
     /// Returns true if the journal's process has not begun to serve.
-    pub(crate) fn is_unused(&self) -> bool {
+    pub fn is_unused(&self) -> bool {
         self.duty() == Duty::Standby && self.load(Word::Successor) == 0
     }
 
     /// Returns true if the owner of this journal has given its mount to the process `pid`. Unlike
     /// [`Self::open`], this is safe while the owner runs.
-    pub(crate) fn is_given_to(descriptor: &OwnedFd, pid: u32) -> io::Result<bool> {
+    pub fn is_given_to(descriptor: &OwnedFd, pid: u32) -> io::Result<bool> {
         let memory = Memory::map(descriptor.try_clone()?.into())?;
         let load = |word: Word| memory.word(word as usize).load(SeqCst);
         Ok(load(Word::Duty) == Duty::Standby as u64 && load(Word::Successor) == u64::from(pid))
@@ -272,7 +272,7 @@ impl Journal {
     }
 
     /// Counts the death of the journal's process, and decides whether another may continue.
-    pub(crate) fn count_death(&self) -> Result<(), Unusable> {
+    pub fn count_death(&self) -> Result<(), Unusable> {
         let deaths = self.load(Word::Deaths).saturating_add(1);
         self.store(Word::Deaths, deaths);
         match self.duty() {
@@ -322,17 +322,18 @@ impl fmt::Debug for Journal {
 }
 
 /// Makes each type the [`Row`] of a [`Table`], and tests that their formats have not changed.
+#[macro_export]
 macro_rules! tables {
     ($($table:ident: $key:ty => $row:ty),+ $(,)?) => {
-        $(impl $crate::client::journal::Row for $row {
+        $(impl $crate::journal::Row for $row {
             type Key = $key;
-            const TABLE: $crate::client::journal::Table = $crate::client::journal::Table::$table;
+            const TABLE: $crate::journal::Table = $crate::journal::Table::$table;
         })+
 
         #[test]
         fn formats_of_journal_rows_are_those_of_the_release() {
-            use $crate::client::journal::Table;
-            use $crate::wire::formats::{Format, check_handover, fingerprint};
+            use $crate::journal::Table;
+            use okapifs_protocol::wire::formats::{Format, check_handover, fingerprint};
             check_handover(&[$((
                 &format!("table {}: {}", Table::$table as u32, stringify!($table)),
                 Format::Type(fingerprint::<$row>),
@@ -340,7 +341,7 @@ macro_rules! tables {
         }
     };
 }
-pub(crate) use tables;
+pub use crate::tables;
 
-#[cfg(test)]
-pub(crate) mod audit;
+#[cfg(any(test, feature = "testing"))]
+pub mod audit;

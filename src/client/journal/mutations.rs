@@ -8,15 +8,15 @@ use bincode::{Decode, Encode};
 use super::data::DirtyFile;
 use super::requests::{self, Receipt, Step};
 use super::{Journal, Rows, Table, tables};
-use crate::client::core::change_error::ChangeError;
-use crate::client::core::locks::{BORROWER, OwnLocks};
-use crate::client::core::slots::Taken;
-use crate::client::deferred_ops::delegations::{DeferredOps, DeferredSeq, Unsaved};
-use crate::client::fs::args::Handle;
-use crate::types::limits::SESSION_SLOTS;
-use crate::types::{Attr, Errno, Ino, LockTable, SessionId, Slot, SlotSeq, VolumeId};
-use crate::wire::locks::SetLock;
-use crate::wire::mutations::{Commit, Mutation, Op, PieceOutcome, Reply};
+use crate::core::change_error::ChangeError;
+use crate::core::locks::{BORROWER, OwnLocks};
+use crate::core::slots::Taken;
+use crate::deferred_ops::delegations::{DeferredOps, DeferredSeq, Unsaved};
+use crate::fs::args::Handle;
+use okapifs_protocol::types::limits::SESSION_SLOTS;
+use okapifs_protocol::types::{Attr, Errno, Ino, LockTable, SessionId, Slot, SlotSeq, VolumeId};
+use okapifs_protocol::wire::locks::SetLock;
+use okapifs_protocol::wire::mutations::{Commit, Mutation, Op, PieceOutcome, Reply};
 
 #[derive(Debug, Encode, Decode)]
 pub(super) enum SlotRow {
@@ -49,7 +49,7 @@ pub(crate) struct DelegatedLocks {
 
 /// A volume in which space may be reserved.
 #[derive(Debug, Encode, Decode)]
-pub(crate) struct Reservation(pub(crate) VolumeId);
+pub struct Reservation(pub VolumeId);
 
 /// The monitors may have applied some of the recorded deferred operations.
 #[derive(Debug, Encode, Decode)]

@@ -17,12 +17,12 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 
 use super::{Journal, Rows, Table, Word, tables};
-use crate::client::mutex::Mutex;
-use crate::env::sometimes;
-use crate::types::{Attr, Errno};
+use crate::mutex::Mutex;
+use okapifs_protocol::types::{Attr, Errno};
+use okapifs_runtime::sometimes;
 
 /// The kernel sets this bit in the number of a request that it sends again.
-pub(crate) const RESENT: u64 = 1 << 63;
+pub const RESENT: u64 = 1 << 63;
 
 /// How long a request that may have caused two deaths runs before the next one starts.
 const ALONE_FOR: Duration = Duration::from_millis(250);
@@ -69,7 +69,7 @@ tables! {
 }
 
 #[derive(Default)]
-pub(crate) struct Requests {
+pub struct Requests {
     journal: Journal,
     /// After a restart, requests start in the order in which they ask for this lock.
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -87,21 +87,21 @@ pub(crate) struct Turn {
 }
 
 /// A request of the kernel, until it has been answered.
-pub(crate) struct Call {
+pub struct Call {
     requests: Arc<Requests>,
     unique: u64,
 }
 
 /// The request was not run, because it seems to kill the process.
 #[derive(Debug)]
-pub(crate) struct Poisonous;
+pub struct Poisonous;
 
 impl Requests {
     pub(crate) fn new(journal: &Journal) -> Arc<Self> {
         Arc::new(Self { journal: journal.clone(), ..Self::default() })
     }
 
-    pub(crate) fn arrive(self: &Arc<Self>, unique: u64) -> Call {
+    pub fn arrive(self: &Arc<Self>, unique: u64) -> Call {
         self.journal.note_request(unique);
         let call = Call { requests: Arc::clone(self), unique };
         if call.is_resent() {
@@ -111,7 +111,7 @@ impl Requests {
     }
 
     /// Returns true if this request may be served at once, without [`Call::run`].
-    pub(crate) fn may_skip_queue(&self, unique: u64) -> bool {
+    pub fn may_skip_queue(&self, unique: u64) -> bool {
         self.journal.note_request(unique);
         unique & RESENT == 0 && self.queued.load(SeqCst) == 0
     }
@@ -154,16 +154,16 @@ impl Requests {
     }
 
     /// Returns true if a request with this number waits, or may still be resent.
-    pub(crate) fn is_waiting(&self, id: u64) -> bool {
+    pub fn is_waiting(&self, id: u64) -> bool {
         self.journal.get::<Attempts>(id).is_some()
     }
 
-    pub(crate) fn unreturned(&self) -> Vec<u64> {
+    pub fn unreturned(&self) -> Vec<u64> {
         self.unreturned.lock().iter().copied().collect()
     }
 
     /// Call this when the kernel has no request of an earlier process left to send.
-    pub(crate) fn forget_unreturned(&self) {
+    pub fn forget_unreturned(&self) {
         let unreturned = std::mem::take(&mut *self.unreturned.lock());
         unreturned.into_iter().for_each(|id| self.forget(id));
     }
@@ -185,7 +185,7 @@ impl Drop for Turn {
 impl Call {
     /// Runs the request when its turn has come. `reconnected` resolves when the mount accepts
     /// changes. A request that `may_wait` indefinitely is not suspicious for outliving processes.
-    pub(crate) async fn run<T>(
+    pub async fn run<T>(
         &self,
         may_wait: bool,
         reconnected: impl Future,
@@ -232,12 +232,12 @@ impl Call {
     }
 
     /// Runs a request that [may skip the queue](Requests::may_skip_queue), and does not wait.
-    pub(crate) fn run_at_once<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub fn run_at_once<T>(&self, work: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(Some(self.unique), work)
     }
 
     /// Records that the request may stay unanswered for long.
-    pub(crate) fn waits(&self) {
+    pub fn waits(&self) {
         self.requests.unreturned.lock().remove(&self.id());
         self.requests.journal.update(|rows| {
             if rows.get::<Attempts>(self.id()).is_none() {
@@ -274,7 +274,7 @@ pub(crate) fn current() -> Option<u64> {
     Some(CURRENT.try_get().ok()?? & !RESENT)
 }
 
-pub(crate) fn is_resent() -> bool {
+pub fn is_resent() -> bool {
     matches!(CURRENT.try_get(), Ok(Some(unique)) if unique & RESENT != 0)
 }
 
@@ -292,7 +292,7 @@ pub(crate) fn on_behalf_of<F: Future>(
 }
 
 /// Runs a preparation that may be repeated, so that it is not mistaken for the request's effect.
-pub(crate) async fn without_receipts<T>(work: impl Future<Output = T>) -> T {
+pub async fn without_receipts<T>(work: impl Future<Output = T>) -> T {
     CURRENT.scope(None, work).await
 }
 
@@ -352,12 +352,12 @@ impl Journal {
         current().is_some_and(|request| request <= self.load(Word::LatestRequestAtLoss))
     }
 
-    pub(crate) fn note_request(&self, unique: u64) {
+    pub fn note_request(&self, unique: u64) {
         self.word(Word::LatestRequest).map(|latest| latest.fetch_max(unique & !RESENT, SeqCst));
     }
 
     /// Returns the highest number of a request that has been seen.
-    pub(crate) fn latest_request(&self) -> u64 {
+    pub fn latest_request(&self) -> u64 {
         self.load(Word::LatestRequest)
     }
 }

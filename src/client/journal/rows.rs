@@ -7,17 +7,17 @@ use std::ops::{Deref, RangeInclusive};
 use bincode::{Decode, Encode};
 
 use super::{Journal, Table};
-use crate::env::system::shared_table::{Key, SharedTable};
-use crate::types::Ino;
-use crate::wire::{decode_unbounded, encode_unbounded};
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::{decode_unbounded, encode_unbounded};
+use okapifs_runtime::system::shared_table::{Key, SharedTable};
 
-pub(crate) trait Row: Encode + Decode<()> {
+pub trait Row: Encode + Decode<()> {
     type Key: RowKey;
     const TABLE: Table;
 }
 
 /// A key, which is stored as two numbers. Keys with the same first number form a *group*.
-pub(crate) trait RowKey: Copy + Eq + Hash {
+pub trait RowKey: Copy + Eq + Hash {
     fn to_numbers(self) -> (u64, u64);
     fn from_numbers(numbers: (u64, u64)) -> Self;
 }
@@ -42,18 +42,18 @@ row_key!(Ino, Self(number) => (number, 0), (number, _) => Self(number));
 row_key!((u64, u64), numbers => numbers, numbers => numbers);
 
 /// All tables, during a [`Journal::update`].
-pub(crate) struct Rows(pub(super) SharedTable);
+pub struct Rows(pub(super) SharedTable);
 
 impl Rows {
     pub(crate) fn get<R: Row>(&self, key: R::Key) -> Option<R> {
         self.0.get(stored::<R>(key)).map(decoded)
     }
 
-    pub(crate) fn put<R: Row>(&mut self, key: R::Key, row: &R) {
+    pub fn put<R: Row>(&mut self, key: R::Key, row: &R) {
         self.0.put(stored::<R>(key), &[&encode_unbounded(row)]);
     }
 
-    pub(crate) fn remove<R: Row>(&mut self, key: R::Key) {
+    pub fn remove<R: Row>(&mut self, key: R::Key) {
         self.0.remove(stored::<R>(key));
     }
 
@@ -70,7 +70,7 @@ impl Rows {
         rows.map(|(key, row)| (R::Key::from_numbers((key.1, key.2)), decoded(row)))
     }
 
-    pub(crate) fn remove_groups(&mut self, table: Table, numbers: RangeInclusive<u64>) {
+    pub fn remove_groups(&mut self, table: Table, numbers: RangeInclusive<u64>) {
         let keys: Vec<Key> = self.0.range(groups(table, numbers)).map(|(key, _)| key).collect();
         keys.into_iter().for_each(|key| self.0.remove(key));
     }
@@ -90,39 +90,39 @@ fn decoded<R: Row>(row: &[u8]) -> R {
 }
 
 /// A map in memory that records each change in the journal.
-pub(crate) struct JournaledMap<R: Row> {
+pub struct JournaledMap<R: Row> {
     map: HashMap<R::Key, R>,
     journal: Journal,
 }
 
 impl<R: Row + Clone + PartialEq> JournaledMap<R> {
-    pub(crate) fn new(journal: &Journal) -> Self {
+    pub fn new(journal: &Journal) -> Self {
         Self { map: HashMap::new(), journal: journal.clone() }
     }
 
     /// Replaces the entries with the rows that an earlier process has recorded.
-    pub(crate) fn inherit(&mut self) {
+    pub fn inherit(&mut self) {
         self.map = self.journal.all().into_iter().collect();
     }
 
-    pub(crate) fn insert(&mut self, key: R::Key, row: R) {
+    pub fn insert(&mut self, key: R::Key, row: R) {
         if self.map.get(&key) != Some(&row) {
             self.journal.put(key, &row);
             self.map.insert(key, row);
         }
     }
 
-    pub(crate) fn remove(&mut self, key: R::Key) -> Option<R> {
+    pub fn remove(&mut self, key: R::Key) -> Option<R> {
         self.map.remove(&key).inspect(|_| self.journal.remove::<R>(key))
     }
 
-    pub(crate) fn clear(&mut self) {
+    pub fn clear(&mut self) {
         self.journal.update(|rows| rows.remove_groups(R::TABLE, 0..=u64::MAX));
         self.map.clear();
     }
 
     /// Changes an entry, if it exists.
-    pub(crate) fn change<T>(&mut self, key: R::Key, change: impl FnOnce(&mut R) -> T) -> Option<T> {
+    pub fn change<T>(&mut self, key: R::Key, change: impl FnOnce(&mut R) -> T) -> Option<T> {
         let row = self.map.get_mut(&key)?;
         let (before, outcome) = (row.clone(), change(row));
         if *row != before {

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use super::rows::ClosedOwner;
 use super::{FileLocks, Locks};
-use crate::client::core::locks::OwnLocks;
-use crate::client::journal::audit::Audit;
-use crate::client::journal::mutations::{DelegatedLocks, LockRow};
-use crate::types::Ino;
+use crate::core::locks::OwnLocks;
+use crate::journal::audit::Audit;
+use crate::journal::mutations::{DelegatedLocks, LockRow};
+use okapifs_protocol::types::Ino;
 
 impl Locks {
     pub(crate) fn audit_held(&self, audit: &mut Audit) {

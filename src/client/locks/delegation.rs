@@ -24,14 +24,14 @@ use std::sync::atomic::Ordering::SeqCst;
 use futures::future::join_all;
 
 use super::{FileLocks, Locks};
-use crate::client::fs::args::Handle;
-use crate::client::journal::mutations::{DelegatedLocks, LockRow};
-use crate::client::rider::Replies;
-use crate::client::session::Coupling;
-use crate::env::{knob, sometimes, task};
-use crate::types::limits::DELEGATED_LOCKS_MAX;
-use crate::types::{Conflict, Errno, Ino, LockMode, LockRequest, SessionId};
-use crate::wire::mutations::{Op, Reply};
+use crate::fs::args::Handle;
+use crate::journal::mutations::{DelegatedLocks, LockRow};
+use crate::rider::Replies;
+use crate::session::Coupling;
+use okapifs_protocol::types::limits::DELEGATED_LOCKS_MAX;
+use okapifs_protocol::types::{Conflict, Errno, Ino, LockMode, LockRequest, SessionId};
+use okapifs_protocol::wire::mutations::{Op, Reply};
+use okapifs_runtime::{knob, sometimes, task};
 
 impl Locks {
     /// Records a lock call, and returns true if it should also ask for the delegation.
@@ -144,7 +144,7 @@ impl Locks {
         async { drop(returning.await) }
     }
 
-    pub(crate) async fn return_delegations(self: &Arc<Self>) {
+    pub async fn return_delegations(self: &Arc<Self>) {
         let inos = Vec::from_iter(self.table.lock().keys().copied());
         join_all(inos.into_iter().map(|ino| self.recall(ino))).await;
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{FileLocks, Locks};
-use crate::types::{Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest};
+use okapifs_protocol::types::{Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest};
 
 pub(crate) struct HeldLock {
     pub(crate) ino: Ino,

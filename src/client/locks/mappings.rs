@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 
 use super::{FileLocks, Locks};
-use crate::types::SessionId;
+use okapifs_protocol::types::SessionId;
 
 /// With more callers than this, it is quicker to write all files back than to examine each caller.
 const CALLERS_MAX: usize = 256;

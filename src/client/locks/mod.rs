@@ -53,25 +53,27 @@ use super::fs::Requester;
 use super::fs::args::Handle;
 use super::mutex::{Mutex, rank};
 use super::session::{Session, refused_after_loss};
-use crate::client::core::change_error::ChangeError;
-use crate::client::core::lock_demand::LockDemand;
-use crate::client::core::lock_history::LockHistory;
-use crate::client::core::locks::OwnLocks;
-use crate::client::journal::mutations::{DelegatedLocks, LockRow};
-use crate::env::task;
-use crate::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId};
-use crate::wire::locks::SetLock;
-use crate::wire::metadata::Request;
-use crate::wire::mutations::Op;
+use crate::core::change_error::ChangeError;
+use crate::core::lock_demand::LockDemand;
+use crate::core::lock_history::LockHistory;
+use crate::core::locks::OwnLocks;
+use crate::journal::mutations::{DelegatedLocks, LockRow};
+use okapifs_protocol::types::{
+    Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
+};
+use okapifs_protocol::wire::locks::SetLock;
+use okapifs_protocol::wire::metadata::Request;
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_runtime::task;
 
 /// How long closing a file waits for its locks to be released.
 const UNLOCK_TIMEOUT: Duration = Duration::from_millis(400);
 
-pub(crate) struct Locks {
+pub struct Locks {
     session: Arc<Session>,
     files: Arc<Files>,
     pub(super) waits: Arc<Waits>,
-    pub(crate) wal: WalGuard,
+    pub wal: WalGuard,
     /// The files on which a local program holds or wants a lock.
     table: Mutex<HashMap<Ino, Arc<FileLocks>>, { rank::LOCK_TABLE }>,
     /// Lock this after `FileLocks::own`, and before the table in `Files`.
@@ -244,7 +246,7 @@ impl Locks {
 
     /// Returns when the monitors have released the locks on a file that were held through closed
     /// descriptors.
-    pub(crate) async fn settle(&self, ino: Ino) {
+    pub async fn settle(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
             // This cannot fail, because `file` owns the sender.
             drop(file.closing.subscribe().wait_for(|closing| *closing == 0).await);
@@ -273,7 +275,7 @@ impl Locks {
     }
 
     /// Returns true unless a lock is changing or delegated.
-    pub(crate) fn are_at_rest(&self) -> bool {
+    pub fn are_at_rest(&self) -> bool {
         self.table.lock().values().all(|file| {
             file.order.try_lock().is_ok()
                 && *file.closing.borrow() == 0
@@ -564,7 +566,7 @@ pub struct Granted {
 
 impl Granted {
     /// Call this before the reply is sent, so that a crash no longer undoes the lock.
-    pub(crate) fn announce(&self) {
+    pub fn announce(&self) {
         self.undo.first().inspect(|step| self.locks.session.journal.remove::<Undo>(step.ino));
     }
 
@@ -591,5 +593,5 @@ impl Drop for Granted {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 mod audit;

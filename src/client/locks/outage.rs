@@ -1,5 +1,5 @@
 //! Keeps track of the locks between the end of their session and the *verdict*, in which the
-//! [reconnect](crate::client::reconnect) either keeps or loses them all.
+//! [reconnect](crate::reconnect) either keeps or loses them all.
 //!
 //! Once the old session's replies have arrived, programs cannot change a lock until the verdict. The
 //! reconnect never takes a file's turn, because the turn's holder may be waiting for the verdict.
@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{FileLocks, Locks};
-use crate::client::core::lock_history::{EndedLocks, PlainLock, WasHeld};
-use crate::client::files::OpenFile;
-use crate::client::journal::mutations::LockRow;
-use crate::env::sometimes;
-use crate::types::{Ino, LockRequest, SessionId};
+use crate::core::lock_history::{EndedLocks, PlainLock, WasHeld};
+use crate::files::OpenFile;
+use crate::journal::mutations::LockRow;
+use okapifs_protocol::types::{Ino, LockRequest, SessionId};
+use okapifs_runtime::sometimes;
 
 impl Locks {
     /// Waits for the verdict if one is pending, and returns the session that has the locks.

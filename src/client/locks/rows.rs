@@ -6,13 +6,13 @@ use bincode::{Decode, Encode};
 use futures::future::{join, join_all};
 
 use super::{FileLocks, Granted, Locks};
-use crate::client::core::lock_history::{EndedLocks, WasHeld};
-use crate::client::core::locks::OwnLocks;
-use crate::client::fs::args::Handle;
-use crate::client::journal::mutations::LockRow;
-use crate::client::journal::tables;
-use crate::client::mutex::Mutex;
-use crate::types::{Ino, LockOwner, LockRequest, SessionId};
+use crate::core::lock_history::{EndedLocks, WasHeld};
+use crate::core::locks::OwnLocks;
+use crate::fs::args::Handle;
+use crate::journal::mutations::LockRow;
+use crate::journal::tables;
+use crate::mutex::Mutex;
+use okapifs_protocol::types::{Ino, LockOwner, LockRequest, SessionId};
 
 /// A process that has closed a file, and whose fcntl(2) locks on it are not released yet.
 #[derive(Debug, Encode, Decode)]
@@ -33,7 +33,7 @@ tables! {
 impl Locks {
     /// Records a close under its request's number. The program may get its reply before its locks
     /// are released.
-    pub(crate) fn record_close(&self, request: u64, ino: Ino, owner: LockOwner) {
+    pub fn record_close(&self, request: u64, ino: Ino, owner: LockOwner) {
         self.session.journal.put(request, &ClosedOwner(ino, owner));
     }
 

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-use crate::client::mutex::Mutex;
-use crate::client::session::Session;
-use crate::types::{Errno, LockRequest};
-use crate::wire::locks::{Awaited, Forgotten, LockWait, WAITS_MAX};
-use crate::wire::metadata::Request;
+use crate::mutex::Mutex;
+use crate::session::Session;
+use okapifs_protocol::types::{Errno, LockRequest};
+use okapifs_protocol::wire::locks::{Awaited, Forgotten, LockWait, WAITS_MAX};
+use okapifs_protocol::wire::metadata::Request;
 
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
 

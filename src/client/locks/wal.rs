@@ -32,14 +32,14 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
-use crate::client::core::locks::OwnLocks;
-use crate::client::core::losses::Name;
-use crate::client::files::Files;
-use crate::client::fs::args::Handle;
-use crate::client::journal::{JournaledMap, tables};
-use crate::client::mutex::{Mutex, rank};
-use crate::client::session::Session;
-use crate::types::{
+use crate::core::locks::OwnLocks;
+use crate::core::losses::Name;
+use crate::files::Files;
+use crate::fs::args::Handle;
+use crate::journal::{JournaledMap, tables};
+use crate::mutex::{Mutex, rank};
+use crate::session::Session;
+use okapifs_protocol::types::{
     Conflict, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
 };
 
@@ -51,7 +51,7 @@ const LOST_WRITER: &str = "a local program that lost its locks has it open; rest
 
 /// A file that SQLite keeps beside a database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum WalFile {
+pub enum WalFile {
     Index,
     Log,
 }
@@ -66,7 +66,7 @@ impl WalFile {
         }
     }
 
-    pub(crate) fn of(name: &[u8]) -> Option<Self> {
+    pub fn of(name: &[u8]) -> Option<Self> {
         Self::parse(name).map(|(kind, _)| kind)
     }
 }
@@ -112,7 +112,7 @@ pub(super) enum Verdict {
     Refused,
 }
 
-pub(crate) struct WalGuard {
+pub struct WalGuard {
     session: Arc<Session>,
     files: Arc<Files>,
     /// A lock request carries no name, so files are marked when the kernel learns their names.
@@ -145,21 +145,21 @@ impl WalGuard {
     }
 
     /// Call this after counting the kernel's lookup, and before replying to it.
-    pub(crate) fn learn_name(&self, ino: Ino, name: Name<'_>) {
+    pub fn learn_name(&self, ino: Ino, name: Name<'_>) {
         self.mark(ino, WalFile::of(name.1));
         if let Some(database) = Database::of_journal(name).filter(|_| !ino.is_past()) {
             self.journals.lock().insert(ino, database);
         }
     }
 
-    pub(crate) fn mark(&self, ino: Ino, kind: Option<WalFile>) {
+    pub fn mark(&self, ino: Ino, kind: Option<WalFile>) {
         if let Some(kind) = kind.filter(|_| !ino.is_past()) {
             self.marks.lock().insert(ino, kind);
         }
     }
 
     /// Drops the mark of a file that the kernel has forgotten, unless it `is_known` again.
-    pub(crate) fn unmark(&self, ino: Ino, is_known: impl Fn() -> bool) {
+    pub fn unmark(&self, ino: Ino, is_known: impl Fn() -> bool) {
         let mut marks = self.marks.lock();
         if marks.contains_key(&ino) && !is_known() {
             marks.remove(ino);
@@ -314,7 +314,7 @@ impl WalGuard {
         );
     }
 
-    pub(crate) fn is_marked(&self, ino: Ino, kind: WalFile) -> bool {
+    pub fn is_marked(&self, ino: Ino, kind: WalFile) -> bool {
         self.marks.lock().get(&ino) == Some(&kind)
     }
 
@@ -335,9 +335,9 @@ impl WalGuard {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 mod audit {
-    use crate::client::journal::audit::Audit;
+    use crate::journal::audit::Audit;
 
     impl super::WalGuard {
         pub(crate) fn audit_marks(&self, audit: &mut Audit) {

@@ -9,14 +9,14 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::link::Shards;
-use crate::client::mutex::Mutex;
-use crate::env::task;
-use crate::types::{Epoch, PlacementMap, ServerId};
+use crate::mutex::Mutex;
+use okapifs_protocol::types::{Epoch, PlacementMap, ServerId};
+use okapifs_runtime::task;
 
 /// The interval between pings of an avoided server.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(crate) struct Avoided {
+pub struct Avoided {
     shards: Mutex<Arc<dyn Shards>>,
     /// Each server's epoch when it stalled. A different epoch means that it has restarted.
     servers: Mutex<HashMap<ServerId, Option<Epoch>>>,
@@ -25,7 +25,7 @@ pub(crate) struct Avoided {
 }
 
 impl Avoided {
-    pub(crate) fn new(shards: Arc<dyn Shards>) -> Arc<Self> {
+    pub fn new(shards: Arc<dyn Shards>) -> Arc<Self> {
         let shards = Mutex::new(shards);
         Arc::new(Self { shards, servers: Mutex::default(), recovered: Notify::new() })
     }
@@ -36,7 +36,7 @@ impl Avoided {
     }
 
     /// Avoids `server`, and pings it periodically until it responds.
-    pub(crate) fn add(self: &Arc<Self>, server: ServerId, map: &PlacementMap) {
+    pub fn add(self: &Arc<Self>, server: ServerId, map: &PlacementMap) {
         if self.servers.lock().insert(server, epoch(server, map)).is_none() {
             log::warn!(
                 "server {server} stalls or fails: it gets no new data until it answers again"
@@ -45,11 +45,11 @@ impl Avoided {
         }
     }
 
-    pub(crate) fn contains(&self, server: ServerId, map: &PlacementMap) -> bool {
+    pub fn contains(&self, server: ServerId, map: &PlacementMap) -> bool {
         self.servers.lock().get(&server).is_some_and(|then| *then == epoch(server, map))
     }
 
-    pub(crate) fn all(&self, map: &PlacementMap) -> Vec<ServerId> {
+    pub fn all(&self, map: &PlacementMap) -> Vec<ServerId> {
         let servers = self.servers.lock();
         let avoided = servers.iter().filter(|(server, then)| **then == epoch(**server, map));
         avoided.map(|(server, _)| *server).collect()

@@ -11,17 +11,17 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use super::link::{Get, Monitors, Put, ShardError, Shards};
-use crate::env::system::rpc::Progress;
-use crate::types::{Incarnation, PlacementMap, ServerId};
-use crate::wire::metadata::{Request, Response};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::types::{Incarnation, PlacementMap, ServerId};
+use okapifs_protocol::wire::metadata::{Request, Response};
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::net::rpc::Progress;
 
 #[derive(Default, Debug)]
-pub(crate) struct Counts {
+pub struct Counts {
     /// Calls to monitors, excluding renewals.
     pub(crate) monitors: AtomicU64,
     pub(crate) renewals: AtomicU64,
-    pub(crate) servers: AtomicU64,
+    pub servers: AtomicU64,
 }
 
 pub(crate) struct Counted<T: ?Sized> {

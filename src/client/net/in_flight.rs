@@ -1,14 +1,14 @@
 //! Tracks the calls in flight to storage servers, to detect servers that are too slow to wait for.
 //!
-//! [`pace`](crate::client::core::pace) makes the decision. This module wraps its state in a mutex,
+//! [`pace`](crate::core::pace) makes the decision. This module wraps its state in a mutex,
 //! and records the end of each call, even if the call was cancelled.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::core::pace::Pace;
-use crate::client::mutex::Mutex;
-use crate::types::ServerId;
+use crate::core::pace::Pace;
+use crate::mutex::Mutex;
+use okapifs_protocol::types::ServerId;
 
 #[derive(Clone, Default)]
 pub(crate) struct InFlight(Arc<Mutex<Pace>>);

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use crate::env::system::rpc::Progress;
-use crate::types::{Epoch, Incarnation, PlacementMap, ServerId, ShardHash};
-use crate::wire::metadata::{Request, Response};
-use crate::wire::shards::{Refusal, ShardId};
+use okapifs_protocol::types::{Epoch, Incarnation, PlacementMap, ServerId, ShardHash};
+use okapifs_protocol::wire::metadata::{Request, Response};
+use okapifs_protocol::wire::shards::{Refusal, ShardId};
+use okapifs_runtime::net::rpc::Progress;
 
 /// Sends requests to whichever monitor answers.
-pub(crate) trait Monitors: Send + Sync + 'static {
+pub trait Monitors: Send + Sync + 'static {
     /// Retries a request until it is answered. Waits while no monitor is reachable or there is no
     /// leader, and resends after a broken connection, so a request may arrive twice. Never returns
     /// `Refused(NoLeader)`. Only a [`Request::Report`] is sent at most once, and never waits.
@@ -31,7 +31,7 @@ pub(crate) type Put = BoxFuture<'static, Result<(ShardHash, Epoch), ShardError>>
 /// Resolves to the checksums and the blocks, unverified.
 pub(crate) type Get = BoxFuture<'static, Result<(Vec<u32>, Bytes), ShardError>>;
 
-pub(crate) trait Shards: Send + Sync + 'static {
+pub trait Shards: Send + Sync + 'static {
     /// Stores a shard; `image` is its head and data. Resolves when the shard would survive a power
     /// cut.
     fn put(&self, server: ServerId, shard: ShardId, image: Vec<Bytes>) -> Put;
@@ -49,7 +49,7 @@ pub(crate) trait Shards: Send + Sync + 'static {
 
 /// The reason why a request to a storage server failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum ShardError {
+pub enum ShardError {
     /// The server cannot be reached, or the connection broke.
     #[error("the server cannot be reached")]
     Unreachable,

@@ -5,10 +5,10 @@
 //! * [`in_flight`], [`avoided`]: detection of slow servers, and the servers that get no new data.
 //! * [`counts`]: request counters.
 
-pub(crate) mod avoided;
+pub mod avoided;
 pub(super) mod counts;
 pub(super) mod in_flight;
-pub(crate) mod link;
+pub mod link;
 pub(super) mod monitors;
-pub(crate) mod servers;
-pub(crate) mod tickets;
+pub mod servers;
+pub mod tickets;

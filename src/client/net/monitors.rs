@@ -10,7 +10,7 @@
 //! the session. Clearing a large cache takes seconds, so meanwhile the link sends empty parts of the
 //! attachment. They postpone the session's eviction, but extend no lease.
 //!
-//! [`crate::env::system::monitors`] chooses the target monitor. This module adds the sequence that
+//! [`okapifs_runtime::net::monitors`] chooses the target monitor. This module adds the sequence that
 //! follows a change of target:
 //!
 //! ```text
@@ -32,14 +32,14 @@ use futures::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use super::link::Monitors;
-use crate::crypto::Credentials;
-use crate::env::system::monitors::{MonitorLinks, Pause, Target};
-use crate::env::system::rpc::{CallError, ConnectError};
-use crate::env::task;
-use crate::types::timing::{BUSY_RENEWAL_INTERVAL, CALL_TIMEOUT, OPERATION_TIMEOUT};
-use crate::types::{Incarnation, LeaseStamp, Levels, SessionId};
-use crate::wire;
-use crate::wire::metadata::{Attach, Notice, Refusal, Request, Response, SessionOpened};
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::timing::{BUSY_RENEWAL_INTERVAL, CALL_TIMEOUT, OPERATION_TIMEOUT};
+use okapifs_protocol::types::{Incarnation, LeaseStamp, Levels, SessionId};
+use okapifs_protocol::wire;
+use okapifs_protocol::wire::metadata::{Attach, Notice, Refusal, Request, Response, SessionOpened};
+use okapifs_runtime::net::monitors::{MonitorLinks, Pause, Target};
+use okapifs_runtime::net::rpc::{CallError, ConnectError};
+use okapifs_runtime::task;
 
 /// The timeout for requests that a monitor can answer at once. After it, the client tries another
 /// monitor.
@@ -309,8 +309,8 @@ impl MonitorLink {
                     pause.rest().await;
                 }
                 Ok(response) => {
-                    #[cfg(test)]
-                    crate::env::sim::process::answered(request, &response);
+                    #[cfg(any(test, feature = "testing"))]
+                    okapifs_runtime::sim::process::answered(request, &response);
                     self.level.store(target.connection.level(), Ordering::Relaxed);
                     if let Response::Session(opened) = &response {
                         self.links.learn(&opened.monitors);

@@ -19,14 +19,14 @@ use tokio::time::Instant;
 
 use super::link::{Get, Monitors, Put, ShardError, Shards};
 use super::tickets::Tickets;
-use crate::client::mutex::Mutex;
-use crate::crypto::{Credentials, Role};
-use crate::env::is_small;
-use crate::env::system::rpc::{CallError, Connection, Progress};
-use crate::types::limits::BLOCK;
-use crate::types::{Epoch, Incarnation, PlacementMap, ServerId, ServerState};
-use crate::wire;
-use crate::wire::shards::{Refusal, Request, Response, ShardId};
+use crate::mutex::Mutex;
+use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{Epoch, Incarnation, PlacementMap, ServerId, ServerState};
+use okapifs_protocol::wire;
+use okapifs_protocol::wire::shards::{Refusal, Request, Response, ShardId};
+use okapifs_runtime::is_small;
+use okapifs_runtime::net::rpc::{CallError, Connection, Progress};
 
 /// A handshake takes three round trips, and each waits in the queue of a link that a copy fills.
 /// Callers turn to other servers much sooner if only this one is slow.
@@ -42,7 +42,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// link, it may only be queued behind other calls.
 const BUSY_TIMEOUT_FACTOR: u32 = 12;
 
-pub(crate) struct ServerLinks {
+pub struct ServerLinks {
     credentials: Credentials,
     monitors: Arc<dyn Monitors>,
     tickets: Arc<Tickets>,
@@ -93,7 +93,7 @@ struct Retry {
 
 impl ServerLinks {
     /// Creates the table, without connecting yet. `monitors` supplies the cluster's incarnation.
-    pub(crate) fn new(
+    pub fn new(
         credentials: Credentials,
         monitors: Arc<dyn Monitors>,
         tickets: Arc<Tickets>,

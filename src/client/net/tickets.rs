@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-use crate::types::{ServerId, SignedTicket, TICKET_LIFE};
+use okapifs_protocol::types::{ServerId, SignedTicket, TICKET_LIFE};
 
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
-pub(crate) struct Tickets {
+pub struct Tickets {
     held: watch::Sender<Held>,
     /// Whether a server has refused a ticket of the current set.
     refused: AtomicBool,
@@ -38,7 +38,7 @@ struct Held {
 impl Tickets {
     /// Stores a complete set of tickets that was requested at `sent` (by the client's monotonic
     /// clock). Ignores a reply that a later one has overtaken.
-    pub(crate) fn received(&self, tickets: Vec<SignedTicket>, sent: Duration) {
+    pub fn received(&self, tickets: Vec<SignedTicket>, sent: Duration) {
         if sent < self.held.borrow().since {
             return;
         }
@@ -58,7 +58,7 @@ impl Tickets {
     }
 
     /// Resolves when a call is waiting for new tickets.
-    pub(crate) async fn wanted(&self) {
+    pub async fn wanted(&self) {
         self.wanted.notified().await;
     }
 
@@ -68,7 +68,7 @@ impl Tickets {
     }
 
     /// Returns the number of the current set, and its tickets for a server.
-    pub(crate) fn of(&self, server: ServerId) -> (u64, Vec<SignedTicket>) {
+    pub fn of(&self, server: ServerId) -> (u64, Vec<SignedTicket>) {
         let held = self.held.borrow();
         (held.number, held.by_server.get(&server).cloned().unwrap_or_default())
     }

@@ -7,8 +7,8 @@
 
 use std::collections::VecDeque;
 
-use crate::types::{FileKind, Ino};
-use crate::wire::queries::DirEntry;
+use okapifs_protocol::types::{FileKind, Ino};
+use okapifs_protocol::wire::queries::DirEntry;
 
 /// In a smaller directory, the files are stored close enough together.
 const ENTRIES_MIN: usize = 256;

@@ -9,9 +9,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::client::core::metadata_cache::INODES_MAX;
-use crate::types::Ino;
-use crate::wire::queries::Query;
+use crate::core::metadata_cache::INODES_MAX;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::queries::Query;
 
 /// One part is fetched after this many misses.
 const MISSES: u32 = 3;

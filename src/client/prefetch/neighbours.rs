@@ -32,7 +32,7 @@ impl<Place: PartialEq, const N: usize> Neighbours<Place, N> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::StripeId;
+    use okapifs_protocol::types::StripeId;
 
     #[test]
     fn neighbours_are_fetched_only_if_reads_stay_within_a_few_stripes() {

@@ -5,7 +5,7 @@
 //! four stripes, and a seek resets it. The kernel splits a program's reads and passes the parts to
 //! several threads, so reads that are slightly out of order also count as a stream.
 //!
-//! The window only says what is wanted. [`streams`](crate::client::read::streams) takes it piece by
+//! The window only says what is wanted. [`streams`](crate::read::streams) takes it piece by
 //! piece, as fast as the link delivers.
 //!
 //! Prefetched data must still be cached when it is read, and all streams share the cache. The
@@ -16,7 +16,7 @@
 
 use std::ops::Range;
 
-use crate::client::read::core::cache::Capacity;
+use crate::read::core::cache::Capacity;
 
 /// Prefetching begins once a stream has read this much.
 const STREAM_MIN: u64 = 512 << 10;

@@ -9,14 +9,14 @@ use super::in_order::InOrder;
 use super::misses::Misses;
 use super::neighbours::{Neighbours, SMALL_FILE_MAX};
 use super::walk::Walk;
-use crate::client::files::Files;
-use crate::client::fs::Fs;
-use crate::client::mutex::{Mutex, rank};
-use crate::client::session::Session;
-use crate::env::task;
-use crate::types::limits::INODE_RANGE;
-use crate::types::{FileKind, Ino, SessionId};
-use crate::wire::queries::{Answer, DirEntry, Query};
+use crate::files::Files;
+use crate::fs::Fs;
+use crate::mutex::{Mutex, rank};
+use crate::session::Session;
+use okapifs_protocol::types::limits::INODE_RANGE;
+use okapifs_protocol::types::{FileKind, Ino, SessionId};
+use okapifs_protocol::wire::queries::{Answer, DirEntry, Query};
+use okapifs_runtime::task;
 
 /// The maximum number of directory delegations to request ahead of any removal in them.
 const DELEGATIONS_AHEAD_MAX: usize = 32;

@@ -3,7 +3,7 @@
 //! `rm -r`, `find -delete` and similar programs list a directory and then enter its subdirectories
 //! depth first, in listing order. The most recently listed directories are therefore visited first.
 
-use crate::types::Ino;
+use okapifs_protocol::types::Ino;
 
 /// The most directories to remember. The outermost are dropped first.
 const DIRECTORIES_MAX: usize = 4096;

@@ -18,15 +18,15 @@ use super::core::plan::{ShardRange, shard_ranges};
 use super::core::runs;
 use super::decryptor::Decryptor;
 use super::fetcher::{Fetcher, Span, Unreadable};
-use crate::client::core::layers::{Segment, Source};
-use crate::client::mutex::Mutex;
-use crate::client::net::avoided::Avoided;
-use crate::client::net::link::Shards;
-use crate::client::session::Session;
-use crate::env::task;
-use crate::env::wait;
-use crate::types::StripeRecord;
-use crate::types::limits::BLOCK;
+use crate::core::layers::{Segment, Source};
+use crate::mutex::Mutex;
+use crate::net::avoided::Avoided;
+use crate::net::link::Shards;
+use crate::session::Session;
+use okapifs_protocol::types::StripeRecord;
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_runtime::task;
+use okapifs_runtime::wait;
 
 /// Authentication tags may use an additional 1/`TAGS_PART` of the cache size, which covers 4 GiB of
 /// data.

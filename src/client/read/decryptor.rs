@@ -14,12 +14,12 @@ use quick_cache::sync::Cache;
 
 use super::core::plan::{ShardRange, shard_ranges};
 use super::fetcher::{Fetcher, Span, Unreadable};
-use crate::client::session::Session;
-use crate::codec::buffers::Buffer;
-use crate::crypto::volume::stripe::StripeKey;
-use crate::types::limits::BLOCK;
-use crate::types::sealed::TAG_BYTES;
-use crate::types::{Seal, ShardIndex, StripeId, StripeRecord};
+use crate::session::Session;
+use okapifs_protocol::codec::buffers::Buffer;
+use okapifs_protocol::crypto::volume::stripe::StripeKey;
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::sealed::TAG_BYTES;
+use okapifs_protocol::types::{Seal, ShardIndex, StripeId, StripeRecord};
 
 pub(super) struct Decryptor {
     session: Arc<Session>,

@@ -13,15 +13,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 
-use crate::client::core::latency::Latency;
-use crate::client::mutex::Mutex;
-use crate::client::net::avoided::Avoided;
-use crate::client::net::in_flight::InFlight;
-use crate::client::net::link::{ShardError, Shards};
-use crate::client::session::Session;
-use crate::codec::{checksum, erasure};
-use crate::types::{ServerEntry, ServerId, ServerState, ShardIndex, StripeId, StripeRecord};
-use crate::wire::shards::{Refusal, ShardId};
+use crate::core::latency::Latency;
+use crate::mutex::Mutex;
+use crate::net::avoided::Avoided;
+use crate::net::in_flight::InFlight;
+use crate::net::link::{ShardError, Shards};
+use crate::session::Session;
+use okapifs_protocol::codec::{checksum, erasure};
+use okapifs_protocol::types::{
+    ServerEntry, ServerId, ServerState, ShardIndex, StripeId, StripeRecord,
+};
+use okapifs_protocol::wire::shards::{Refusal, ShardId};
 
 /// How long reads avoid waiting for a server that was silent.
 const LATE_SERVER_TIMEOUT: Duration = Duration::from_secs(2);

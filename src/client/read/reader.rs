@@ -25,15 +25,15 @@ use super::blocks::{Blocks, Unit};
 use super::core::runs;
 use super::fetcher::Unreadable;
 use super::streams::{Stream, Streams};
-use crate::client::core::contact::GrantTerm;
-use crate::client::core::layers::{Segment, Source};
-use crate::client::file::{File, FileState};
-use crate::client::files::Files;
-use crate::client::mutex::Mutex;
-use crate::client::prefetch::neighbours::{Neighbours, SMALL_FILE_MAX};
-use crate::client::session::{Session, unpack, wrong_reply};
-use crate::types::{DataVersion, Errno, StripeId};
-use crate::wire::queries::{Answer, MapSlice, Query, SnapshotId};
+use crate::core::contact::GrantTerm;
+use crate::core::layers::{Segment, Source};
+use crate::file::{File, FileState};
+use crate::files::Files;
+use crate::mutex::Mutex;
+use crate::prefetch::neighbours::{Neighbours, SMALL_FILE_MAX};
+use crate::session::{Session, unpack, wrong_reply};
+use okapifs_protocol::types::{DataVersion, Errno, StripeId};
+use okapifs_protocol::wire::queries::{Answer, MapSlice, Query, SnapshotId};
 
 /// How much of an extent map is requested at a time, in bytes of the file.
 const MAP_WINDOW: u64 = 256 << 20;

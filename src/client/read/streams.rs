@@ -2,7 +2,7 @@
 //!
 //! A request cannot be taken back, and the first read after a seek waits behind all earlier ones.
 //! So only a tenth of a second's data is in flight, and the streams take turns. The rest of a
-//! stream's [window](crate::client::prefetch::readahead) is merely a range in its handle, which
+//! stream's [window](crate::prefetch::readahead) is merely a range in its handle, which
 //! reserves nothing in the cache. A seek or a close therefore cancels it, and a read that gets
 //! there first fetches its blocks itself.
 
@@ -15,13 +15,13 @@ use futures::future::join_all;
 
 use super::blocks::{Blocks, ReservedRun, Unit};
 use super::core::runs;
-use crate::client::core::flow::Flow;
-use crate::client::core::layers::{Layers, Segment};
-use crate::client::file::File;
-use crate::client::mutex::{Mutex, rank};
-use crate::client::prefetch::readahead::{PIECE_MAX, ReadAhead};
-use crate::client::session::Session;
-use crate::env::task;
+use crate::core::flow::Flow;
+use crate::core::layers::{Layers, Segment};
+use crate::file::File;
+use crate::mutex::{Mutex, rank};
+use crate::prefetch::readahead::{PIECE_MAX, ReadAhead};
+use crate::session::Session;
+use okapifs_runtime::task;
 
 const DRAIN_TIME: Duration = Duration::from_millis(100);
 /// The shortest part of a file that is requested together. One piece is always allowed.

@@ -1,19 +1,19 @@
 //! Replays the data of one file, which either becomes dirty again or is parked on this machine.
 //!
-//! [`replay`](crate::client::write::core::replay) has a diagram of the data's path.
+//! [`replay`](crate::write::core::replay) has a diagram of the data's path.
 
 use std::fmt::Display;
 use std::sync::Arc;
 
 use super::metadata::OVERTAKEN;
 use super::{Outcome, Reconnector};
-use crate::client::core::change_error::ChangeError;
-use crate::client::core::replay_plan::Skip;
-use crate::client::file::File;
-use crate::client::write::core::replay::Replay;
-use crate::env::sometimes;
-use crate::types::{Attr, Ino, SessionId};
-use crate::wire::mutations::{Op, Reply};
+use crate::core::change_error::ChangeError;
+use crate::core::replay_plan::Skip;
+use crate::file::File;
+use crate::write::core::replay::Replay;
+use okapifs_protocol::types::{Attr, Ino, SessionId};
+use okapifs_protocol::wire::mutations::{Op, Reply};
+use okapifs_runtime::sometimes;
 
 const CHANGED: &str = "another machine has changed this file while this one was cut off";
 

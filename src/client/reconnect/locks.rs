@@ -14,14 +14,14 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 
 use super::Reconnector;
-use crate::client::core::lock_history::PlainLock;
-use crate::client::core::locks::BORROWER;
-use crate::client::core::replay_plan::Plan;
-use crate::client::journal::{JournaledMap, tables};
-use crate::client::session::unpack;
-use crate::env::sometimes;
-use crate::types::{Ino, LockMode, LockRequest, SessionId};
-use crate::wire::mutations::{Op, Reply};
+use crate::core::lock_history::PlainLock;
+use crate::core::locks::BORROWER;
+use crate::core::replay_plan::Plan;
+use crate::journal::{JournaledMap, tables};
+use crate::session::unpack;
+use okapifs_protocol::types::{Ino, LockMode, LockRequest, SessionId};
+use okapifs_protocol::wire::mutations::{Op, Reply};
+use okapifs_runtime::sometimes;
 
 /// This many files fit into one request, even if each has thousands of locks.
 const FILES_PER_REQUEST: usize = 16;

@@ -6,14 +6,14 @@
 use std::fmt::Display;
 
 use super::{Outcome, Reconnector};
-use crate::client::core::change_error::ChangeError;
-use crate::client::core::replay_plan::Skip;
-use crate::client::session::wrong_reply;
-use crate::env::sometimes;
-use crate::types::{Errno, FileKind, Ino, SessionId};
-use crate::wire::deferred_ops::DeferredOp;
-use crate::wire::lost_attrs::LostAttrs;
-use crate::wire::mutations::{HeldAttrs, Op, Reply};
+use crate::core::change_error::ChangeError;
+use crate::core::replay_plan::Skip;
+use crate::session::wrong_reply;
+use okapifs_protocol::types::{Errno, FileKind, Ino, SessionId};
+use okapifs_protocol::wire::deferred_ops::DeferredOp;
+use okapifs_protocol::wire::lost_attrs::LostAttrs;
+use okapifs_protocol::wire::mutations::{HeldAttrs, Op, Reply};
+use okapifs_runtime::sometimes;
 
 impl Reconnector {
     pub(super) async fn replay_name(

@@ -33,10 +33,10 @@ use super::locks::Locks;
 use super::mutex::{Mutex, rank};
 use super::session::Session;
 use super::write::flusher::Flusher;
-use crate::env::sometimes;
-use crate::env::task;
-use crate::types::SessionId;
-use crate::wire::queries::Query;
+use okapifs_protocol::types::SessionId;
+use okapifs_protocol::wire::queries::Query;
+use okapifs_runtime::sometimes;
+use okapifs_runtime::task;
 
 pub(crate) use self::locks::Loans;
 pub(crate) use self::metadata::described;

@@ -9,13 +9,13 @@
 use std::sync::atomic::Ordering::SeqCst;
 
 use super::Reconnector;
-use crate::client::deferred_ops::delegations::Unsaved;
-use crate::client::journal::mutations::{InFlight, Reservation};
-use crate::client::journal::requests::Turn;
-use crate::client::session::SessionRow;
-use crate::env::task;
-use crate::types::Ino;
-use crate::wire::metadata::PINS_MAX;
+use crate::deferred_ops::delegations::Unsaved;
+use crate::journal::mutations::{InFlight, Reservation};
+use crate::journal::requests::Turn;
+use crate::session::SessionRow;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::metadata::PINS_MAX;
+use okapifs_runtime::task;
 
 /// A session that this process has adopted, while the kernel's requests are still held back.
 pub(crate) struct Inheritance {
@@ -47,7 +47,7 @@ impl Reconnector {
     }
 
     /// Restores the unsaved changes and the locks, and lets the requests in. Returns the arguments
-    /// for [`Session::take_over`](crate::client::session::Session::take_over).
+    /// for [`Session::take_over`](crate::session::Session::take_over).
     pub(crate) async fn load(&self, inheritance: Inheritance) -> (SessionRow, Vec<Ino>) {
         let Inheritance { session: inherited, turn } = inheritance;
         let cancelled = self.session.cancel_in_flight(inherited.session);

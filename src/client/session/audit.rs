@@ -1,8 +1,8 @@
 //! The [`Audit`] of the journal's rows for the session.
 
 use super::{Session, SessionRow};
-use crate::client::journal::audit::Audit;
-use crate::types::{Slot, SlotSeq};
+use crate::journal::audit::Audit;
+use okapifs_protocol::types::{Slot, SlotSeq};
 
 impl Session {
     /// Returns false during a reconnect, and while the session is frozen for a handover.

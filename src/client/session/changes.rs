@@ -15,20 +15,20 @@
 use std::sync::Arc;
 
 use super::{Session, unexpected};
-use crate::client::core::change_error::ChangeError;
-use crate::client::core::losses::{Effect, LossTracker};
-use crate::client::core::slots::{self, Taken};
-use crate::client::deferred_ops::delegations::DeferredSeq;
-use crate::client::journal::requests::{self, Receipt, Step};
-use crate::client::leases::Asking;
-use crate::client::rider::{Replies, Rider};
-use crate::client::snapshot_dir;
-use crate::env::sometimes;
-use crate::env::task;
-use crate::env::wait;
-use crate::types::{Attr, Errno, SessionId};
-use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::mutations::{LastPiece, Mutation, Op, Reply};
+use crate::core::change_error::ChangeError;
+use crate::core::losses::{Effect, LossTracker};
+use crate::core::slots::{self, Taken};
+use crate::deferred_ops::delegations::DeferredSeq;
+use crate::journal::requests::{self, Receipt, Step};
+use crate::leases::Asking;
+use crate::rider::{Replies, Rider};
+use crate::snapshot_dir;
+use okapifs_protocol::types::{Attr, Errno, SessionId};
+use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
+use okapifs_protocol::wire::mutations::{LastPiece, Mutation, Op, Reply};
+use okapifs_runtime::sometimes;
+use okapifs_runtime::task;
+use okapifs_runtime::wait;
 
 /// How the mutations of one request depend on each other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,7 +91,7 @@ impl Session {
     }
 
     /// Waits for the end of a reconnect, if the mount needs one, and returns the current session.
-    pub(crate) async fn when_reconnected(&self) -> SessionId {
+    pub async fn when_reconnected(&self) -> SessionId {
         if self.grant_term().is_none() && !self.is_revoked() {
             // A change that was sent in a session which ended long ago would have an unknown
             // outcome.
@@ -130,11 +130,7 @@ impl Session {
             .is_err_and(|errno| self.explain(*errno, session, None) == ChangeError::SessionEnded)
     }
 
-    pub(crate) async fn mutate(
-        self: &Arc<Self>,
-        session: SessionId,
-        op: Op,
-    ) -> Result<Reply, Errno> {
+    pub async fn mutate(self: &Arc<Self>, session: SessionId, op: Op) -> Result<Reply, Errno> {
         self.mutate_after(None, session, op).await
     }
 
@@ -168,7 +164,7 @@ impl Session {
     /// Like [`Self::mutate_all`], for a replay. The replay empties the queue of deferred
     /// operations, so its own requests must not wait for that queue. The caller must not cancel
     /// this.
-    pub(crate) async fn mutate_for_replay(&self, session: SessionId, ops: Vec<Op>) -> Replies {
+    pub async fn mutate_for_replay(&self, session: SessionId, ops: Vec<Op>) -> Replies {
         let mut replies = Vec::with_capacity(ops.len());
         for portion in ops.chunks(slots::BATCH_MAX) {
             let asking = self.leases.ask_to_change(portion);

@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 use super::Session;
 use super::queries::Answered;
-use crate::crypto::random;
-use crate::crypto::volume::names::NameKey;
-use crate::types::limits::NAME_MAX;
-use crate::types::{Errno, Ino, Sealing, VolumeId, sealed};
-use crate::wire::deferred_ops::DeferredOp;
-use crate::wire::mutations::{Create, Op};
-use crate::wire::queries::{Answer, Query};
-use crate::wire::survey::{Page, Row};
+use okapifs_protocol::crypto::random;
+use okapifs_protocol::crypto::volume::names::NameKey;
+use okapifs_protocol::types::limits::NAME_MAX;
+use okapifs_protocol::types::{Errno, Ino, Sealing, VolumeId, sealed};
+use okapifs_protocol::wire::deferred_ops::DeferredOp;
+use okapifs_protocol::wire::mutations::{Create, Op};
+use okapifs_protocol::wire::queries::{Answer, Query};
+use okapifs_protocol::wire::survey::{Page, Row};
 
 /// The volume and name key of each inode in a request, or `None` if its names are not encrypted.
 #[derive(Default)]

@@ -9,29 +9,29 @@ use bincode::{Decode, Encode};
 use tokio::sync::{MutexGuard, mpsc};
 
 use super::{Session, unexpected};
-use crate::client::core::contact::Contact;
-use crate::client::core::losses::{LossTracker, Losses, Reports};
-use crate::client::core::slots::Slots;
-use crate::client::journal::mutations::InFlight;
-use crate::client::journal::{Dump, Journal, tables};
-use crate::client::mutex;
-use crate::client::net::link::Monitors;
-use crate::env::clock::Clock;
-use crate::env::random::{Random, SystemRandom};
-use crate::env::sometimes;
-use crate::types::timing::IDLE_RENEWAL_INTERVAL;
-use crate::types::{Ino, SessionId, Slot, SlotSeq};
-use crate::wire::claims::Hold;
-use crate::wire::metadata::{
+use crate::core::contact::Contact;
+use crate::core::losses::{LossTracker, Losses, Reports};
+use crate::core::slots::Slots;
+use crate::journal::mutations::InFlight;
+use crate::journal::{Dump, Journal, tables};
+use crate::mutex;
+use crate::net::link::Monitors;
+use okapifs_protocol::types::timing::IDLE_RENEWAL_INTERVAL;
+use okapifs_protocol::types::{Ino, SessionId, Slot, SlotSeq};
+use okapifs_protocol::wire::claims::Hold;
+use okapifs_protocol::wire::metadata::{
     ClientInfo, NONCE_MOUNT_BITS, Refusal, Request, Response, SessionOpened, TakeOver,
 };
+use okapifs_runtime::clock::Clock;
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::sometimes;
 
 /// Each process has this many generations for its pins.
 const GENERATIONS: u64 = 1 << 40;
 
 #[derive(Clone, Debug, Encode, Decode)]
-pub(crate) struct SessionRow {
-    pub(crate) session: SessionId,
+pub struct SessionRow {
+    pub session: SessionId,
     /// Rises with each process that takes the session over.
     pub(super) nonce: u128,
     pub(super) run_lock: String,
@@ -63,7 +63,7 @@ impl Drop for Frozen<'_> {
 }
 
 /// The locked [`LossTracker`]. Changes are recorded in the journal when this is dropped.
-pub(crate) struct LossesGuard<'a> {
+pub struct LossesGuard<'a> {
     losses: mutex::MutexGuard<'a, LossTracker>,
     before: [u64; 9],
     journal: &'a Journal,
@@ -100,7 +100,7 @@ impl Drop for LossesGuard<'_> {
 }
 
 impl Session {
-    pub(crate) fn losses(&self) -> LossesGuard<'_> {
+    pub fn losses(&self) -> LossesGuard<'_> {
         let losses = self.losses.lock();
         LossesGuard { before: losses.summary(), losses, journal: &self.journal }
     }

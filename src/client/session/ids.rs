@@ -1,5 +1,5 @@
 //! The ID allocator, which hands out inode numbers and stripe IDs and leases more in the
-//! background. [`core::ids`](crate::client::core::ids) keeps the books.
+//! background. [`core::ids`](crate::core::ids) keeps the books.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,13 +7,13 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::Session;
-use crate::client::core::ids::{LeasedIds, OpenStripes};
-use crate::client::mutex::Mutex;
-use crate::env::task;
-use crate::env::wait;
-use crate::types::limits::{INODE_RANGE, STRIPE_RANGE};
-use crate::types::{Errno, Ino, SessionId, StripeId};
-use crate::wire::mutations::{Op, Reply};
+use crate::core::ids::{LeasedIds, OpenStripes};
+use crate::mutex::Mutex;
+use okapifs_protocol::types::limits::{INODE_RANGE, STRIPE_RANGE};
+use okapifs_protocol::types::{Errno, Ino, SessionId, StripeId};
+use okapifs_protocol::wire::mutations::{Op, Reply};
+use okapifs_runtime::task;
+use okapifs_runtime::wait;
 
 /// The number of inode ranges to lease at once while files are created by deferred operations.
 const RANGES_AHEAD: usize = 8;

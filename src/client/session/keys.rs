@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Session;
-use crate::client::session::unpack;
-use crate::crypto::volume::names::NameKey;
-use crate::types::{Errno, KeyId, OpSeq, Sealing, Secret, VolumeId};
-use crate::wire::queries::{Answer, Query};
+use crate::session::unpack;
+use okapifs_protocol::crypto::volume::names::NameKey;
+use okapifs_protocol::types::{Errno, KeyId, OpSeq, Sealing, Secret, VolumeId};
+use okapifs_protocol::wire::queries::{Answer, Query};
 
 /// How long a key is assumed to be its volume's newest.
 const NEWEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -94,7 +94,7 @@ impl Session {
         known().ok_or(Errno::Io)
     }
 
-    pub(crate) async fn name_key(&self, volume: VolumeId) -> Result<Arc<NameKey>, Errno> {
+    pub async fn name_key(&self, volume: VolumeId) -> Result<Arc<NameKey>, Errno> {
         let known = || self.keys.lock().names.get(&volume).cloned();
         if known().is_none() {
             self.borrow(volume, None).await?;

@@ -27,7 +27,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
 
 pub(crate) use self::changes::{Coupling, refused_after_loss};
-pub(crate) use self::handover::{Frozen, SessionRow};
+pub(crate) use self::handover::Frozen;
+pub use self::handover::SessionRow;
 use self::ids::Ids;
 use super::core::contact::{Contact, GrantTerm};
 use super::core::credits::{Credits, Spent};
@@ -42,19 +43,19 @@ use super::mutex::{Mutex, RwLock, rank};
 use super::net::link::Monitors;
 use super::net::tickets::Tickets;
 use super::snapshot_dir::SnapshotDirs;
-use crate::env::clock::Clock;
-use crate::env::random::{Random, SystemRandom};
-use crate::env::sometimes;
-use crate::types::timing::IDLE_RENEWAL_INTERVAL;
-use crate::types::{
+use okapifs_protocol::types::timing::IDLE_RENEWAL_INTERVAL;
+use okapifs_protocol::types::{
     ClusterId, Errno, Incarnation, PlacementMap, RoomKind, ServerId, SessionId, Timestamp, VolumeId,
 };
-use crate::wire::claims::Hold;
-use crate::wire::metadata::{
+use okapifs_protocol::wire::claims::Hold;
+use okapifs_protocol::wire::metadata::{
     ClientInfo, Refusal, Renew, Renewed, Request, Response, SessionOpened,
 };
+use okapifs_runtime::clock::Clock;
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::sometimes;
 
-pub(crate) struct Session {
+pub struct Session {
     monitors: Arc<dyn Monitors>,
     clock: Arc<dyn Clock>,
     /// This process, as it describes itself to the monitors.
@@ -62,9 +63,9 @@ pub(crate) struct Session {
     /// The latest session's nonce, which a mount without a journal needs too.
     nonce: Mutex<u128>,
     hold: Option<Hold>,
-    pub(crate) journal: Journal,
-    pub(crate) requests: Arc<Requests>,
-    pub(crate) cluster: ClusterId,
+    pub journal: Journal,
+    pub requests: Arc<Requests>,
+    pub cluster: ClusterId,
 
     // The current session. `replace` changes the first three together.
     slots: Mutex<Slots, { rank::SLOTS }>,
@@ -85,14 +86,14 @@ pub(crate) struct Session {
     grant_term_length: Mutex<Duration>,
     placement: watch::Sender<Arc<PlacementMap>>,
     stalled: Mutex<Vec<ServerId>>,
-    pub(crate) tickets: Arc<Tickets>,
+    pub tickets: Arc<Tickets>,
     credits: Mutex<Credits>,
     renewed_at: Mutex<Duration>,
 
     // The stages that every request and its reply pass through.
     pub(crate) past: SnapshotDirs,
-    pub(crate) deferred: DeferredQueue,
-    pub(crate) leases: Arc<Leases>,
+    pub deferred: DeferredQueue,
+    pub leases: Arc<Leases>,
     id_map: RwLock<Arc<IdMap>>,
     keys: Mutex<keys::Keys>,
 }
@@ -158,7 +159,7 @@ impl Session {
         (session, lost_events)
     }
 
-    pub(crate) fn id(&self) -> SessionId {
+    pub fn id(&self) -> SessionId {
         self.contact.borrow().session()
     }
 
@@ -166,16 +167,16 @@ impl Session {
         self.monitors.incarnation()
     }
 
-    pub(crate) fn now(&self) -> Timestamp {
+    pub fn now(&self) -> Timestamp {
         self.clock.now()
     }
 
     /// Time since the client started.
-    pub(crate) fn monotonic(&self) -> Duration {
+    pub fn monotonic(&self) -> Duration {
         self.clock.monotonic()
     }
 
-    pub(crate) fn placement(&self) -> Arc<PlacementMap> {
+    pub fn placement(&self) -> Arc<PlacementMap> {
         Arc::clone(&self.placement.borrow())
     }
 
@@ -192,12 +193,12 @@ impl Session {
     }
 
     /// Returns a token that permits answering under a grant, if the grant term is running.
-    pub(crate) fn grant_term(&self) -> Option<GrantTerm> {
+    pub fn grant_term(&self) -> Option<GrantTerm> {
         self.contact.borrow().grant_term(self.clock.monotonic())
     }
 
     /// Whether the mount may accept a change right now without asking the monitors.
-    pub(crate) fn is_working(&self) -> bool {
+    pub fn is_working(&self) -> bool {
         let contact = self.contact.borrow();
         !contact.is_reconnecting() && contact.grant_term(self.clock.monotonic()).is_some()
     }
@@ -223,7 +224,7 @@ impl Session {
             .await;
     }
 
-    pub(crate) fn is_revoked(&self) -> bool {
+    pub fn is_revoked(&self) -> bool {
         self.contact.borrow().is_revoked()
     }
 
@@ -258,12 +259,12 @@ impl Session {
 
     /// Returns the raw bytes that may be buffered and uncommitted for volumes that use this kind of
     /// space.
-    pub(crate) fn credit(&self, kind: RoomKind) -> u64 {
+    pub fn credit(&self, kind: RoomKind) -> u64 {
         self.credits.lock().of(kind)
     }
 
     /// Deducts committed raw bytes of a volume from the credit, until the monitors send a new one.
-    pub(crate) fn spend_credit(&self, volume: VolumeId, raw_bytes: u64) {
+    pub fn spend_credit(&self, volume: VolumeId, raw_bytes: u64) {
         if let Some(volume) = self.placement().volume(volume) {
             self.credits.lock().spend(volume.room_kind(), raw_bytes);
         }
@@ -275,7 +276,7 @@ impl Session {
     }
 
     /// Renews now, which also fetches a changed placement map.
-    pub(crate) async fn renew(&self) {
+    pub async fn renew(&self) {
         self.renew_with(self.tickets.are_due(self.clock.monotonic())).await;
     }
 
@@ -443,7 +444,7 @@ macro_rules! unpack {
     ($variant:path, $result:expr) => {
         match $result {
             Ok($variant(value)) => Ok(value),
-            Ok(_) => Err($crate::client::session::wrong_reply()),
+            Ok(_) => Err($crate::session::wrong_reply()),
             Err(errno) => Err(errno),
         }
     };
@@ -455,5 +456,5 @@ fn unexpected(response: &Response) -> Errno {
     Errno::Io
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 mod audit;

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 
 use super::{Session, wrong_reply};
-use crate::types::{Errno, FileKind, Ino, VolumeId};
-use crate::wire::mutations::Op;
-use crate::wire::queries::{Answer, Query};
+use okapifs_protocol::types::{Errno, FileKind, Ino, VolumeId};
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_protocol::wire::queries::{Answer, Query};
 
 /// The number of entries that are listed and removed together.
 const PAGE_ENTRIES: u32 = 1024;
@@ -28,7 +28,7 @@ enum Step {
 
 impl Session {
     /// Returns true if the monitors cannot supply the key of an encrypted volume.
-    pub(crate) async fn is_locked(&self, volume: VolumeId) -> Result<bool, Errno> {
+    pub async fn is_locked(&self, volume: VolumeId) -> Result<bool, Errno> {
         match self.ask_aside(Query::Key { volume, birth: None }).await {
             Ok(_) => Ok(false),
             Err(Errno::Unreachable | Errno::Io) => Ok(true),
@@ -38,7 +38,7 @@ impl Session {
 
     /// Removes everything below a volume's directory, and reports the number of files so far. The
     /// session stops encrypting names, so it must not be used for anything else.
-    pub(crate) async fn purge(
+    pub async fn purge(
         self: &Arc<Self>,
         volume: VolumeId,
         progress: impl Fn(usize),

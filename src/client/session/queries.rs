@@ -9,20 +9,20 @@
 //! 4. The query is sent, and sent again if the session is replaced ([`Session::ask_as_stored`]).
 
 use super::{Session, unexpected, unpack};
-use crate::client::leases::Asking;
-use crate::types::{Attr, Errno, Ino};
-use crate::wire::admin;
-use crate::wire::leases::Leased;
-use crate::wire::locks::{Awaited, LockWait};
-use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::queries::{Answer, Query, SnapshotEntry};
+use crate::leases::Asking;
+use okapifs_protocol::types::{Attr, Errno, Ino};
+use okapifs_protocol::wire::admin;
+use okapifs_protocol::wire::leases::Leased;
+use okapifs_protocol::wire::locks::{Awaited, LockWait};
+use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
+use okapifs_protocol::wire::queries::{Answer, Query, SnapshotEntry};
 
 /// The replies to queries, their leases, and the directories that the monitors mark as common.
 pub(super) type Answered = (Vec<Result<Answer, Errno>>, Leased, Vec<Ino>);
 
 impl Session {
     /// Returns an inode's attributes if they are cached.
-    pub(crate) fn cached_attr(&self, ino: Ino) -> Option<Attr> {
+    pub fn cached_attr(&self, ino: Ino) -> Option<Attr> {
         if ino.is_past() {
             return self.past.attr(ino);
         }
@@ -48,7 +48,7 @@ impl Session {
         }
     }
 
-    pub(crate) async fn query(&self, query: Query) -> Result<Answer, Errno> {
+    pub async fn query(&self, query: Query) -> Result<Answer, Errno> {
         let mut answers = self.query_all(vec![query]).await;
         answers.pop().unwrap_or(Err(Errno::Io))
     }
@@ -127,7 +127,7 @@ impl Session {
     }
 
     /// Sends a request whose expected reply is `Done`.
-    pub(crate) async fn tell(&self, request: &Request) {
+    pub async fn tell(&self, request: &Request) {
         match self.monitors.call(request).await {
             Response::Done | Response::Refused(Refusal::SessionClosed) => {}
             other => drop(unexpected(&other)),

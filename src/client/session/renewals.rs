@@ -4,7 +4,7 @@
 //! times as often as an idle one. When the term lapses, the cache is kept. Calls that it could
 //! answer wait for one renewal, instead of each asking a leader that may be overloaded.
 //!
-//! [`SHARED_TERM`]: crate::types::timing::SHARED_TERM
+//! [`SHARED_TERM`]: okapifs_protocol::types::timing::SHARED_TERM
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::Session;
-use crate::client::core::contact::{Contact, SharedTerm};
-use crate::env::task;
-use crate::types::timing::{BUSY_RENEWAL_INTERVAL, IDLE_RENEWAL_INTERVAL};
-use crate::wire::queries::Query;
+use crate::core::contact::{Contact, SharedTerm};
+use okapifs_protocol::types::timing::{BUSY_RENEWAL_INTERVAL, IDLE_RENEWAL_INTERVAL};
+use okapifs_protocol::wire::queries::Query;
+use okapifs_runtime::task;
 
 /// The minimum interval between renewals that are sent to get new tickets.
 const TICKETS_INTERVAL: Duration = Duration::from_millis(100);
@@ -49,7 +49,7 @@ impl Session {
     }
 
     /// Returns a token that permits answering from the metadata cache, unless its term has lapsed.
-    pub(crate) fn shared_term(&self) -> Option<SharedTerm> {
+    pub fn shared_term(&self) -> Option<SharedTerm> {
         self.cache_used.notify_one();
         self.contact.borrow().shared_term(self.monotonic())
     }

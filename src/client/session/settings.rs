@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use super::Session;
-use crate::client::core::id_map::IdMap;
-use crate::client::journal::{Journal, tables};
-use crate::wire::metadata::SessionOpened;
+use crate::core::id_map::IdMap;
+use crate::journal::{Journal, tables};
+use okapifs_protocol::wire::metadata::SessionOpened;
 
 tables!(Settings: () => SessionOpened);
 

@@ -10,16 +10,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use crate::client::core::BLOCK64;
-use crate::client::core::extent_map::FileMap;
-use crate::client::core::layers::Source;
-use crate::client::file::{File, FileState};
-use crate::client::write::freeze::{Frozen, StripeBuilder, Which};
-use crate::types::limits::BLOCK;
-use crate::types::{
+use crate::core::BLOCK64;
+use crate::core::extent_map::FileMap;
+use crate::core::layers::Source;
+use crate::file::{File, FileState};
+use crate::write::freeze::{Frozen, StripeBuilder, Which};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{
     Codec, DataVersion, Extent, Ino, OpSeq, StripeId, StripePiece, StripeRecord, VolumeId, Width,
 };
-use crate::wire::queries::Extents;
+use okapifs_protocol::wire::queries::Extents;
 
 const INO: Ino = Ino(9);
 const SIZE_MAX: u64 = 64 * 1024;
@@ -172,9 +172,9 @@ impl World {
             width: Width { data: 1, parity: 0 },
             codec: Codec::ReedSolomon,
             length: frozen.payload.len() as u32,
-            shards: vec![crate::types::ShardPlace {
-                server: crate::types::ServerId(1),
-                hash: crate::types::ShardHash::default(),
+            shards: vec![okapifs_protocol::types::ShardPlace {
+                server: okapifs_protocol::types::ServerId(1),
+                hash: okapifs_protocol::types::ShardHash::default(),
             }],
         };
         let pieces = frozen.pieces();
@@ -204,7 +204,7 @@ impl World {
                 (piece.ino, piece.file_offset..piece.file_offset + u64::from(piece.length))
             })
             .collect();
-        let left = crate::client::write::core::pack::without(&first.pieces(), &newer);
+        let left = crate::write::core::pack::without(&first.pieces(), &newer);
         first.keep_pieces(left);
         self.frozen.push_front(first);
         self.commit();
@@ -319,7 +319,7 @@ proptest! {
         world.settle();
         world.check();
         let state = world.file.state.lock();
-        prop_assert!(state.buffer.weight() == crate::client::write::core::buffer::Weight::default());
+        prop_assert!(state.buffer.weight() == crate::write::core::buffer::Weight::default());
     }
 }
 

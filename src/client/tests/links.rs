@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use futures::FutureExt;
 
-use crate::client::net::link::Monitors;
-use crate::client::net::monitors::MonitorLink;
-use crate::crypto::Role;
-use crate::env::system::monitors::fake::{FakeCluster, Mode};
-use crate::types::{Ino, SessionId};
-use crate::wire::metadata::{Attach, Request, Response};
+use crate::net::link::Monitors;
+use crate::net::monitors::MonitorLink;
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{Ino, SessionId};
+use okapifs_protocol::wire::metadata::{Attach, Request, Response};
+use okapifs_runtime::net::monitors::fake::{FakeCluster, Mode};
 
 const LONG: Duration = Duration::from_secs(60);
 const SESSION: SessionId = SessionId(7);

@@ -22,12 +22,12 @@ use std::time::Duration;
 
 use super::core::budget::{Budgets, Reservation};
 use super::flusher::Flusher;
-use crate::client::core::change_error::ChangeError;
-use crate::client::file::FileState;
-use crate::client::mutex::{Mutex, rank};
-use crate::client::session::wrong_reply;
-use crate::types::{Errno, RoomKind, VolumeEntry, VolumeId};
-use crate::wire::mutations::{Op, Reply, Reserve};
+use crate::core::change_error::ChangeError;
+use crate::file::FileState;
+use crate::mutex::{Mutex, rank};
+use crate::session::wrong_reply;
+use okapifs_protocol::types::{Errno, RoomKind, VolumeEntry, VolumeId};
+use okapifs_protocol::wire::mutations::{Op, Reply, Reserve};
 
 /// The number of bytes to reserve in advance while there is plenty of quota left.
 const RESERVE_AHEAD: u64 = 64 << 20;
@@ -40,7 +40,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const RETURN_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(crate) enum Admission {
+pub enum Admission {
     Go(Option<Earmark>),
     /// Buffered data uses too much memory. Retry when some of it is committed.
     Busy,
@@ -55,7 +55,7 @@ pub(crate) enum Admission {
 
 /// Quota set aside for a writer that is about to buffer data.
 #[derive(Debug)]
-pub(crate) struct Earmark {
+pub struct Earmark {
     budgets: Arc<Mutex<Budgets, { rank::BUDGETS }>>,
     volume: VolumeId,
     bytes: u64,
@@ -69,7 +69,7 @@ impl Drop for Earmark {
 
 /// The resources that a write needs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Demand {
+pub struct Demand {
     volume: VolumeId,
     bytes: u64,
     /// The file has little unsaved data, including this write.
@@ -79,7 +79,7 @@ pub(crate) struct Demand {
 
 impl Demand {
     /// Describes a write of `bytes` to a file.
-    pub(crate) fn of(state: &FileState, bytes: u64) -> Self {
+    pub fn of(state: &FileState, bytes: u64) -> Self {
         let is_small = state.has_little_unsaved(bytes);
         Self { volume: state.volume(), bytes, is_small, needs_quota: true }
     }
@@ -91,7 +91,7 @@ impl Demand {
 }
 
 impl Flusher {
-    pub(crate) fn admit(&self, demand: Demand) -> Admission {
+    pub fn admit(&self, demand: Demand) -> Admission {
         let Demand { volume, bytes, is_small, needs_quota } = demand;
         let map = self.session.placement();
         let Some(entry) = map.volume(volume) else { return Admission::Reserve };

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use super::core::replay::Replay;
 use super::flusher::Flusher;
-use crate::client::Fs;
-use crate::client::core::layers::{Layers, Segment, Source};
-use crate::client::core::shared;
-use crate::client::file::{File, FileState};
-use crate::client::fs::dirty_attrs::is_quiet;
-use crate::client::journal::audit::Audit;
-use crate::client::journal::mutations::Reservation;
-use crate::client::session::Session;
-use crate::types::Ino;
+use crate::Fs;
+use crate::core::layers::{Layers, Segment, Source};
+use crate::core::shared;
+use crate::file::{File, FileState};
+use crate::fs::dirty_attrs::is_quiet;
+use crate::journal::audit::Audit;
+use crate::journal::mutations::Reservation;
+use crate::session::Session;
+use okapifs_protocol::types::Ino;
 
 pub(crate) struct UnsavedFiles {
     /// The files that may have rows of data.

@@ -14,32 +14,34 @@ use super::core::pack::without;
 use super::flusher::Flusher;
 use super::freeze::Frozen;
 use super::placer::Placed;
-use crate::client::file::{File, FileState};
-use crate::client::journal::requests;
-use crate::client::rider::{Replies, Rider};
-use crate::client::session::{Session, wrong_reply};
-use crate::env::is_small;
-use crate::env::sometimes;
-use crate::types::{Errno, Ino, SessionId, StripePiece, StripeRecord, Timestamp};
-use crate::wire::mutations::{Commit, CommitPiece, HeldAttrs, LastPiece, Op, PieceOutcome, Reply};
+use crate::file::{File, FileState};
+use crate::journal::requests;
+use crate::rider::{Replies, Rider};
+use crate::session::{Session, wrong_reply};
+use okapifs_protocol::types::{Errno, Ino, SessionId, StripePiece, StripeRecord, Timestamp};
+use okapifs_protocol::wire::mutations::{
+    Commit, CommitPiece, HeldAttrs, LastPiece, Op, PieceOutcome, Reply,
+};
+use okapifs_runtime::is_small;
+use okapifs_runtime::sometimes;
 
 /// A stripe whose commit is refused more than this many times is lost.
 const REFUSALS_MAX: u32 = 8;
 
 #[derive(Debug)]
-pub(crate) struct Ready {
-    pub(crate) frozen: Arc<Frozen>,
-    pub(crate) placed: Placed,
-    pub(crate) pieces: Vec<StripePiece>,
+pub struct Ready {
+    pub frozen: Arc<Frozen>,
+    pub placed: Placed,
+    pub pieces: Vec<StripePiece>,
     /// The MD5 checksums of the files that the stripe contains in full.
-    pub(crate) md5s: BTreeMap<Ino, [u8; 16]>,
+    pub md5s: BTreeMap<Ino, [u8; 16]>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Refused(pub(crate) Arc<Frozen>);
+pub struct Refused(pub(crate) Arc<Frozen>);
 
 /// Commits stripes in the given order. Returns the stripes that were refused.
-pub(crate) async fn send(
+pub async fn send(
     session: &Arc<Session>,
     flusher: &Flusher,
     mut batch: Vec<Ready>,

@@ -31,18 +31,18 @@ use super::core::cut::Cut;
 use super::freeze::{Frozen, Which};
 use super::lost_found::LostFound;
 use super::placer::Placer;
-use crate::client::file::{File, FileState};
-use crate::client::mutex::{Mutex, rank};
-use crate::client::read::blocks::Blocks;
-use crate::client::session::Session;
-use crate::types::VolumeId;
+use crate::file::{File, FileState};
+use crate::mutex::{Mutex, rank};
+use crate::read::blocks::Blocks;
+use crate::session::Session;
+use okapifs_protocol::types::VolumeId;
 
 /// How often a waiting caller repeats its flush request.
 const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-pub(crate) struct Flusher {
+pub struct Flusher {
     pub(crate) session: Arc<Session>,
-    pub(crate) placer: Placer,
+    pub placer: Placer,
     pub(super) blocks: Arc<Blocks>,
     pub(crate) lost_found: LostFound,
     /// The limit on bytes that are dirty or in flight. A volume may use as much as it leaves free
@@ -57,7 +57,7 @@ pub(crate) struct Flusher {
     pub(super) freed: Notify,
     /// See [`Self::lift_throttle`].
     pub(super) is_throttle_lifted: watch::Sender<bool>,
-    pub(crate) budgets: Arc<Mutex<Budgets, { rank::BUDGETS }>>,
+    pub budgets: Arc<Mutex<Budgets, { rank::BUDGETS }>>,
     /// Allows one reservation request at a time, because each request states the total.
     pub(super) reserving: tokio::sync::Mutex<()>,
     clean_files: mpsc::UnboundedSender<Arc<File>>,
@@ -179,7 +179,7 @@ impl Flusher {
         self.note(file, state, before);
     }
 
-    pub(crate) fn start_flush(&self, file: &Arc<File>) {
+    pub fn start_flush(&self, file: &Arc<File>) {
         let state = file.state.lock();
         // A file whose attributes are unknown has no data in flight.
         let Some(base) = &state.base else { return };
@@ -257,7 +257,7 @@ impl Flusher {
     }
 
     /// Discards all of a file's dirty data. Called with the file's state locked.
-    pub(crate) fn discard(&self, file: &Arc<File>, state: &mut FileState) {
+    pub fn discard(&self, file: &Arc<File>, state: &mut FileState) {
         self.end_cut(file, state);
         let before = state.buffer.weight();
         state.buffer.truncate(0);

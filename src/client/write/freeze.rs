@@ -12,16 +12,16 @@ use super::core::commit_queue::{FreezeSeq, Outline};
 use super::core::pack::Packing;
 use super::core::run_buffer::RunBuffer;
 use super::core::tier::{Tier, Written};
-use crate::client::file::{File, FileState, FrozenPart};
-use crate::client::mutex::Mutex;
-use crate::env::task;
-use crate::types::{Ino, StripePiece, VolumeId};
+use crate::file::{File, FileState, FrozenPart};
+use crate::mutex::Mutex;
+use okapifs_protocol::types::{Ino, StripePiece, VolumeId};
+use okapifs_runtime::task;
 
 /// Files up to this size have their MD5 computed during the flush.
 const MD5_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Which {
+pub enum Which {
     /// One run that fills a stripe.
     Full,
     /// All runs of the files that a caller is waiting for.
@@ -37,14 +37,14 @@ pub(crate) enum Which {
 }
 
 #[derive(Debug)]
-pub(crate) struct Frozen {
+pub struct Frozen {
     /// The stripe's position in the order of freezing.
     pub(crate) seq: FreezeSeq,
     pub(crate) bytes: u64,
-    pub(crate) volume: VolumeId,
-    pub(crate) payload: Bytes,
+    pub volume: VolumeId,
+    pub payload: Bytes,
     pub(crate) urgent: bool,
-    pub(crate) tier: Tier,
+    pub tier: Tier,
     pub(crate) files: BTreeMap<Ino, Arc<File>>,
     pub(crate) refusals: AtomicU32,
     pieces: Mutex<Vec<StripePiece>>,
@@ -53,7 +53,7 @@ pub(crate) struct Frozen {
 }
 
 impl Frozen {
-    pub(crate) fn pieces(&self) -> Vec<StripePiece> {
+    pub fn pieces(&self) -> Vec<StripePiece> {
         self.pieces.lock().clone()
     }
 
@@ -69,7 +69,7 @@ impl Frozen {
 
     /// Returns the MD5 checksums of the files that the stripe contains in full. They are computed
     /// on a separate thread, because MD5 is slow.
-    pub(crate) async fn md5s(&self) -> BTreeMap<Ino, [u8; 16]> {
+    pub async fn md5s(&self) -> BTreeMap<Ino, [u8; 16]> {
         let was_refused = self.refusals.load(Ordering::Relaxed) > 0;
         if self.whole.is_empty() || was_refused {
             // After a refusal, this stripe may no longer be the last write to a file.
@@ -82,7 +82,7 @@ impl Frozen {
     }
 }
 
-pub(crate) struct StripeBuilder {
+pub struct StripeBuilder {
     seq: FreezeSeq,
     which: Which,
     packing: Packing,
@@ -98,7 +98,7 @@ pub(crate) struct StripeBuilder {
 }
 
 impl StripeBuilder {
-    pub(crate) fn new(seq: FreezeSeq, which: Which, volume: VolumeId) -> Self {
+    pub fn new(seq: FreezeSeq, which: Which, volume: VolumeId) -> Self {
         let (packing, runs, written, files, whole) = Default::default();
         Self {
             seq,
@@ -126,7 +126,7 @@ impl StripeBuilder {
 
     /// Takes as many of the file's selected runs as fit. From now on, readers of the file see the
     /// frozen bytes.
-    pub(crate) fn add(&mut self, file: &Arc<File>, state: &mut FileState) {
+    pub fn add(&mut self, file: &Arc<File>, state: &mut FileState) {
         if let Which::Older(cutoff) = self.which
             && state.buffer.oldest().is_some_and(|oldest| oldest > cutoff)
         {
@@ -164,7 +164,7 @@ impl StripeBuilder {
         });
     }
 
-    pub(crate) fn finish(self, urgent: bool) -> Option<Frozen> {
+    pub fn finish(self, urgent: bool) -> Option<Frozen> {
         let bytes = self.runs.iter().map(|(_, run)| run.len() as u64).sum();
         let payload = match &self.runs[..] {
             [] => return None,

@@ -12,10 +12,10 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::core::replay::Replay;
-use crate::client::journal::Journal;
-use crate::env::task;
-use crate::types::Ino;
-use crate::wire;
+use crate::journal::Journal;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire;
+use okapifs_runtime::task;
 
 /// Run files in this directory do not survive a reboot.
 const VOLATILE: &str = "/run";
@@ -117,7 +117,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::types::DataVersion;
+    use okapifs_protocol::types::DataVersion;
 
     #[test]
     fn each_byte_is_kept_at_its_place_and_nothing_is_overwritten() {

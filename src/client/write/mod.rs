@@ -17,16 +17,16 @@
 //! * [`replay`]: handles data that is uncommitted when the session is lost.
 //! * [`lost_found`]: saves data on this machine when it can no longer be committed.
 
-pub(crate) mod admission;
-pub(crate) mod commit;
+pub mod admission;
+pub mod commit;
 pub(crate) mod core;
 pub(super) mod flusher;
-pub(crate) mod freeze;
+pub mod freeze;
 pub(super) mod lost_found;
 pub(super) mod pipeline;
 pub(super) mod placer;
 mod replay;
 mod throttle;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 mod audit;

@@ -10,8 +10,8 @@ use super::commit::{self, Ready, Refused};
 use super::core::commit_queue::{CommitQueue, FreezeSeq};
 use super::flusher::{Flusher, Lane};
 use super::freeze::{Frozen, StripeBuilder, Which};
-use crate::env::sometimes;
-use crate::env::task;
+use okapifs_runtime::sometimes;
+use okapifs_runtime::task;
 
 /// Dirty data is frozen when it is this old.
 const DIRTY_AGE_MAX: Duration = Duration::from_millis(800);

@@ -14,24 +14,24 @@ use super::core::full_servers::FullServers;
 use super::core::placement::{self, Choice, Without};
 use super::core::stripe_write::{Cluster, Event, Step, StripeWrite};
 use super::core::tier::Tier;
-use crate::client::core::full::Full;
-use crate::client::mutex::Mutex;
-use crate::client::net::avoided::Avoided;
-use crate::client::net::in_flight::InFlight;
-use crate::client::net::link::{ShardError, Shards};
-use crate::client::session::Session;
-use crate::codec::buffers::Buffer;
-use crate::codec::shard::{self, ShardImage, StripeIdent};
-use crate::crypto::volume::stripe;
-use crate::env::{is_small, sometimes};
-use crate::types::limits::STRIPE_BYTES_MAX;
-use crate::types::timing::DOWN_TIMEOUT;
-use crate::types::{
+use crate::core::full::Full;
+use crate::mutex::Mutex;
+use crate::net::avoided::Avoided;
+use crate::net::in_flight::InFlight;
+use crate::net::link::{ShardError, Shards};
+use crate::session::Session;
+use okapifs_protocol::codec::buffers::Buffer;
+use okapifs_protocol::codec::shard::{self, ShardImage, StripeIdent};
+use okapifs_protocol::crypto::volume::stripe;
+use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
+use okapifs_protocol::types::timing::DOWN_TIMEOUT;
+use okapifs_protocol::types::{
     Codec, Epoch, Errno, PlacementMap, ServerEntry, ServerId, ServerState, ShardIndex, ShardPlace,
     StripeId, StripePiece, StripeRecord, VolumeId, Width, scale, sealed,
 };
-use crate::wire::queries::{Answer, Query};
-use crate::wire::shards::{Refusal, ShardId};
+use okapifs_protocol::wire::queries::{Answer, Query};
+use okapifs_protocol::wire::shards::{Refusal, ShardId};
+use okapifs_runtime::{is_small, sometimes};
 
 /// How often to check again when there are too few servers.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -53,7 +53,7 @@ const REPORT_DELAY: Duration = Duration::from_millis(1400);
 /// shards needs other shards to finish, and all the stripe's fast servers may hang.
 const FAST_SILENCE_MAX: Duration = Duration::from_millis(1500);
 
-pub(crate) struct Placer {
+pub struct Placer {
     session: Arc<Session>,
     shards: Arc<dyn Shards>,
     avoided: Arc<Avoided>,
@@ -68,8 +68,8 @@ pub(crate) struct Placer {
 
 /// A stripe whose shards are all durable.
 #[derive(Clone, Debug)]
-pub(crate) struct Placed {
-    pub(crate) record: Arc<StripeRecord>,
+pub struct Placed {
+    pub record: Arc<StripeRecord>,
     /// The epoch of each shard's server, by shard index.
     pub(crate) epochs: Vec<Epoch>,
     /// The stripe has waited for servers, or a shard was sent twice.
@@ -112,7 +112,7 @@ impl Placer {
     ///
     /// [`Errno::NoSpace`] if every server was asked and the servers have no space. [`Errno::Stale`]
     /// if the volume no longer exists. [`Errno::ReadOnly`] if the client gets no tickets to write.
-    pub(crate) async fn place(
+    pub async fn place(
         &self,
         volume: VolumeId,
         tier: Tier,

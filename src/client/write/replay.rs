@@ -11,9 +11,9 @@ use super::core::replay::{DIRTY, Replay};
 use super::flusher::Flusher;
 use super::freeze::Frozen;
 
-use crate::client::file::{File, FileState};
-use crate::env::sometimes;
-use crate::types::{Errno, Ino};
+use crate::file::{File, FileState};
+use okapifs_protocol::types::{Errno, Ino};
+use okapifs_runtime::sometimes;
 
 impl Flusher {
     /// Sets a file's uncommitted data aside after the session is lost, except for data whose commit
@@ -157,7 +157,7 @@ impl Flusher {
     }
 
     /// Handles a stripe that will never be committed.
-    pub(crate) async fn lose(&self, frozen: &Frozen, errno: Errno) {
+    pub async fn lose(&self, frozen: &Frozen, errno: Errno) {
         // The data of a lost session belongs to the replay.
         self.set_aside_frozen(frozen, |state| state.session != self.session.id());
         for file in frozen.files.values() {

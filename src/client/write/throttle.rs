@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::flusher::Flusher;
-use crate::client::file::{File, FileState};
-use crate::env::{sometimes, wait};
+use crate::file::{File, FileState};
+use okapifs_runtime::{sometimes, wait};
 
 /// How often a waiting writer checks the conditions that send it no signal.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

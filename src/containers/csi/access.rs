@@ -7,7 +7,7 @@ use super::messages::VolumeCapability;
 const SINGLE_NODE_WRITER: i32 = 1;
 const SINGLE_NODE_READER_ONLY: i32 = 2;
 const MULTI_NODE_READER_ONLY: i32 = 3;
-pub(in crate::containers) const MULTI_NODE_MULTI_WRITER: i32 = 5;
+pub(crate) const MULTI_NODE_MULTI_WRITER: i32 = 5;
 const SINGLE_NODE_SINGLE_WRITER: i32 = 6;
 const SINGLE_NODE_MULTI_WRITER: i32 = 7;
 
@@ -80,7 +80,7 @@ impl Access {
     }
 }
 
-pub(in crate::containers) fn check(capabilities: &[VolumeCapability]) -> Result<(), String> {
+pub(crate) fn check(capabilities: &[VolumeCapability]) -> Result<(), String> {
     capabilities.iter().try_for_each(|capability| Access::of(capability).map(drop))
 }
 

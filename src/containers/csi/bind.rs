@@ -11,8 +11,8 @@ use rustix::mount::{
 };
 
 use super::access::Access;
-use crate::env::system::beneath::Dir;
-use crate::fuse::{self, MountEntry};
+use okapifs_fuse::{self as fuse, MountEntry};
+use okapifs_runtime::system::beneath::Dir;
 
 /// Mounts `dir` on `target`, with its flags already set. Replaces an older mount there.
 pub(super) fn attach(dir: &Dir, target: &Path, access: &Access) -> io::Result<()> {

@@ -16,19 +16,19 @@ use rustix::fs::OFlags;
 
 use super::bind;
 use super::claims::Claims;
-use crate::containers::calls::Error;
-use crate::containers::mount::Mount;
-use crate::env::random::{Random, SystemRandom};
-use crate::env::system::beneath::{Dir, PathError};
-use crate::env::system::files::remove_if_exists;
-use crate::env::system::mount_sync::sync_and_report;
-use crate::fuse::MountEntry;
-use crate::host::agent::processes::Running;
-use crate::host::config::find::default_run_dir;
-use crate::host::config::node_dir::make_dir;
-use crate::node::mount::daemon::default_log;
-use crate::types::limits::REVOKED_ATTRIBUTE;
-use crate::wire::claims::{Change, Hold, Holder, MOUNTS_DIR, Volume};
+use crate::calls::Error;
+use crate::mount::Mount;
+use okapifs_agent::processes::Running;
+use okapifs_config::find::default_run_dir;
+use okapifs_config::node_dir::make_dir;
+use okapifs_fuse::MountEntry;
+use okapifs_mount::daemon::default_log;
+use okapifs_protocol::types::limits::REVOKED_ATTRIBUTE;
+use okapifs_protocol::wire::claims::{Change, Hold, Holder, MOUNTS_DIR, Volume};
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::system::beneath::{Dir, PathError};
+use okapifs_runtime::system::files::remove_if_exists;
+use okapifs_runtime::system::mount_sync::sync_and_report;
 
 /// A node may have dozens of these mounts. The driver's own `-o` overrides this.
 const MEMORY_OPTION: &str = "memory=384M";

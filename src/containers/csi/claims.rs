@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::containers::calls::Error;
-use crate::containers::options::is_name;
-use crate::containers::volumes::Volumes;
-use crate::tools::admin::{self, payload};
-use crate::types::Ino;
-use crate::wire::claims::{Change, Request, Response, Snapshot, Volume};
+use crate::calls::Error;
+use crate::options::is_name;
+use crate::volumes::Volumes;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::claims::{Change, Request, Response, Snapshot, Volume};
+use okapifs_tools::admin::{self, payload};
 
 #[derive(Clone)]
 pub(super) struct Claims(pub(super) Arc<Volumes>);

@@ -11,11 +11,11 @@ use super::messages::{
     ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse, Volume,
 };
 use super::{Driver, is_static, node, require, split_handle};
-use crate::containers::calls::{Error, Operation};
-use crate::containers::options;
-use crate::types::Limit;
-use crate::wire::claims::Stage;
-use crate::wire::containers::{Change, Settings};
+use crate::calls::{Error, Operation};
+use crate::options;
+use okapifs_protocol::types::Limit;
+use okapifs_protocol::wire::claims::Stage;
+use okapifs_protocol::wire::containers::{Change, Settings};
 
 /// Checks a request, and returns the settings of its volume.
 pub(super) fn settings(request: &CreateVolumeRequest) -> Result<Settings, Status> {

@@ -14,8 +14,8 @@ use rustix::io::Errno;
 use super::claim_mounts::{ClaimMounts, Locked, sync};
 use super::claims::Claims;
 use super::copy_tree::copy_tree;
-use crate::containers::calls::Error;
-use crate::wire::claims::{Change, Source, Stage, Volume};
+use crate::calls::Error;
+use okapifs_protocol::wire::claims::{Change, Source, Stage, Volume};
 
 /// Each copy has two mounts, so further ones wait.
 const COPIES_MAX: usize = 4;

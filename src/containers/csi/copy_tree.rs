@@ -14,9 +14,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::fs::{FileType, Mode, OFlags, mknodat, symlinkat};
 
-use crate::env::system::beneath::{Dir, PathError};
-use crate::env::system::copy::{copy_rights, copy_times, next_data};
-use crate::env::system::side_by_side::side_by_side;
+use okapifs_runtime::system::beneath::{Dir, PathError};
+use okapifs_runtime::system::copy::{copy_rights, copy_times, next_data};
+use okapifs_runtime::system::side_by_side::side_by_side;
 
 const CHUNK_BYTES: u64 = 1 << 20;
 

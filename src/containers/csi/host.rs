@@ -13,9 +13,9 @@ use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::process::{Pid, PidfdFlags, getpid, pidfd_open};
 use rustix::thread::{ThreadNameSpaceType as Namespace, move_into_thread_name_spaces};
 
-use crate::env::system::files::{EXECUTABLE, write_atomic};
-use crate::host::config::node_dir::make_dir;
-use crate::wire::admin::listed;
+use okapifs_config::node_dir::make_dir;
+use okapifs_protocol::wire::admin::listed;
+use okapifs_runtime::system::files::{EXECUTABLE, write_atomic};
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 const PRIVILEGES: &str = "the driver cannot reach its node: its pod needs hostPID and privileged";

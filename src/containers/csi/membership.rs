@@ -13,16 +13,16 @@ use anyhow::{Context, bail, ensure};
 use futures::future::select_ok;
 use parking_lot::Mutex;
 
-use crate::containers::calls::repeat;
-use crate::crypto::{NewKey, Token};
-use crate::host::config::find::{self, Cluster};
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{ClientFile, ConfigFile};
-use crate::host::text::{file, words};
-use crate::node::{join, rejoin};
-use crate::tools::admin::block_on;
-use crate::types::TokenRole;
-use crate::wire::metadata::Refusal;
+use crate::calls::repeat;
+use okapifs_config::find::{self, Cluster};
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{ClientFile, ConfigFile};
+use okapifs_node::{join, rejoin};
+use okapifs_protocol::crypto::{NewKey, Token};
+use okapifs_protocol::types::TokenRole;
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_text::{file, words};
+use okapifs_tools::admin::block_on;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);

@@ -34,7 +34,7 @@ use super::calls::{self, InProgress, repeat};
 use super::mount::SharedMount;
 use super::options::is_name;
 use super::volumes::{UPKEEP_INTERVAL, Volumes};
-use crate::env::system::files::remove_if_exists;
+use okapifs_runtime::system::files::remove_if_exists;
 
 /// The driver's name in Kubernetes.
 pub(super) const NAME: &str = "okapifs";
@@ -59,7 +59,7 @@ struct Driver {
 }
 
 /// Serves until SIGTERM. The mount and the pods' bind mounts stay.
-pub(crate) fn run(
+pub fn run(
     node_name: &str,
     secret: &Path,
     kubelet_dir: &Path,

@@ -16,12 +16,12 @@ use super::messages::{
     NodeGetVolumeStatsResponse, NodePublishVolumeRequest, VolumeAtPath, VolumeUsage,
 };
 use super::{Driver, bind, claim_mounts, is_static, require, split_handle};
-use crate::containers::calls::{Error, Operation};
-use crate::containers::mount::shown_by;
-use crate::containers::options::is_name;
-use crate::env::system::beneath::{Dir, PathError};
-use crate::fuse::{self, MountEntry};
-use crate::wire::claims::Stage;
+use crate::calls::{Error, Operation};
+use crate::mount::shown_by;
+use crate::options::is_name;
+use okapifs_fuse::{self as fuse, MountEntry};
+use okapifs_protocol::wire::claims::Stage;
+use okapifs_runtime::system::beneath::{Dir, PathError};
 
 /// The units of [`VolumeUsage`].
 const BYTES: i32 = 1;

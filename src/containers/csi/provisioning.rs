@@ -6,10 +6,10 @@ use tonic::Status;
 
 use super::claim_messages::{ClaimedVolume, ClaimedVolumes, Progress, Provision};
 use super::{Driver, controller, snapshots, split_handle};
-use crate::containers::calls::Error;
-use crate::host::text::print;
-use crate::types::Ino;
-use crate::wire::claims::{Change, NewVolume, Stage, Volume};
+use crate::calls::Error;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::claims::{Change, NewVolume, Stage, Volume};
+use okapifs_text::print;
 
 /// Creates a provisional volume, and starts to fill it.
 pub(super) fn provision(driver: &Driver, request: Provision) -> Result<Progress, Status> {

@@ -9,8 +9,8 @@ use tokio::net::TcpListener;
 
 use super::routes::{Router, unary};
 use super::{Driver, NAME};
-use crate::containers::calls;
-use crate::env::system::files::remove_if_exists;
+use crate::calls;
+use okapifs_runtime::system::files::remove_if_exists;
 
 /// The kubelet sends this socket's percent-encoded path as the HTTP/2 authority, and `h2` rejects a
 /// host with a percent sign. The `@` turns the directories into user information, which may have

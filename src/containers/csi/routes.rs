@@ -13,7 +13,7 @@ use super::messages::{
     Capabilities, Capability, Choice, GetPluginInfoResponse, NodeGetInfoResponse,
 };
 use super::{Driver, NAME, controller, node, provisioning, snapshots};
-use crate::containers::calls::{Error, within};
+use crate::calls::{Error, within};
 
 /// The kubelet gives up after two minutes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(50);

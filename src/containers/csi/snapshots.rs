@@ -4,8 +4,8 @@ use tonic::Status;
 
 use super::claim_messages::SnapshotStatus;
 use super::{Driver, split_handle};
-use crate::wire::admin::listed;
-use crate::wire::claims::Change;
+use okapifs_protocol::wire::admin::listed;
+use okapifs_protocol::wire::claims::Change;
 
 pub(super) fn create(driver: &Driver, handle: String) -> Result<SnapshotStatus, Status> {
     let (volume, name) = split(&handle)?;

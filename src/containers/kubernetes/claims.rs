@@ -17,14 +17,14 @@ use tonic::{Code, Status};
 use super::{
     FINALIZER, PROVISIONED_BY, ask_driver, events, names_this_driver, patch_of, quantity, sources,
 };
-use crate::containers::csi;
-use crate::containers::csi::access::MULTI_NODE_MULTI_WRITER;
-use crate::containers::csi::claim_messages::{Progress, Provision, SnapshotStatus};
-use crate::containers::csi::messages::{
+use crate::csi;
+use crate::csi::access::MULTI_NODE_MULTI_WRITER;
+use crate::csi::claim_messages::{Progress, Provision, SnapshotStatus};
+use crate::csi::messages::{
     CapacityRange, Choice, ControllerExpandVolumeRequest, ControllerExpandVolumeResponse,
     CreateVolumeRequest, CreateVolumeResponse, MountVolume, VolumeCapability,
 };
-use crate::host::text::words::{tidy, yes_or_no};
+use okapifs_text::words::{tidy, yes_or_no};
 
 /// Kubernetes sets this annotation when it wants a driver to provision a claim.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";

@@ -8,7 +8,7 @@ use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::containers::csi;
+use crate::csi;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

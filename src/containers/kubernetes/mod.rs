@@ -45,7 +45,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const CONCURRENT_STEPS: u16 = 4;
 
 /// Runs until SIGTERM.
-pub(crate) fn run() -> anyhow::Result<()> {
+pub fn run() -> anyhow::Result<()> {
     calls::serve(async {
         let config = kube::Config::incluster().map_err(|error| {
             anyhow!("{error}: run this command in a pod, as deploy/kubernetes.yaml does")

@@ -10,9 +10,9 @@ use serde_json::json;
 use super::{
     FINALIZER, PROVISIONED_BY, ask_driver, events, handle_of, names_this_driver, owner_of, patch_of,
 };
-use crate::containers::csi;
-use crate::containers::csi::claim_messages::ClaimedVolume;
-use crate::containers::csi::messages::DeleteVolumeRequest;
+use crate::csi;
+use crate::csi::claim_messages::ClaimedVolume;
+use crate::csi::messages::DeleteVolumeRequest;
 
 #[derive(PartialEq, Eq, Debug)]
 enum Step<'a> {

@@ -13,10 +13,10 @@ use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::{Value, json};
 
 use super::{ask_driver, events, explain, handle_of, patch_of};
-use crate::containers::csi;
-use crate::containers::csi::claim_messages::SnapshotStatus;
-use crate::containers::options::is_name;
-use crate::wire::claims::SNAPSHOT_PREFIX;
+use crate::csi;
+use crate::csi::claim_messages::SnapshotStatus;
+use crate::options::is_name;
+use okapifs_protocol::wire::claims::SNAPSHOT_PREFIX;
 
 pub(super) const GROUP: &str = "snapshot.storage.k8s.io";
 pub(super) const CONTENT: &str = "VolumeSnapshotContent";

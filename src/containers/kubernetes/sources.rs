@@ -12,8 +12,8 @@ use kube::{Api, Client, ResourceExt};
 
 use super::snapshots::{self, GROUP};
 use super::{handle_of, owner_of};
-use crate::containers::csi;
-use crate::containers::options::is_name;
+use crate::csi;
+use crate::options::is_name;
 
 /// Returns the name of a volume, or the handle of a snapshot.
 pub(super) async fn resolve(

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim a
 use kube::{Api, Client};
 
 use super::{STEP_TIMEOUT, ask_driver, claims, explain, reclaim};
-use crate::containers::csi::claim_messages::{ClaimedVolume, ClaimedVolumes};
+use crate::csi::claim_messages::{ClaimedVolume, ClaimedVolumes};
 
 const INTERVAL: Duration = Duration::from_secs(20);
 /// Kubernetes replaces the pods of a node that has not been ready for this long.

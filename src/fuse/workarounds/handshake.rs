@@ -16,8 +16,8 @@ use std::os::unix::net::UnixDatagram;
 use bincode::{Decode, Encode};
 use fuser::{Config, Filesystem, Session, SessionACL};
 
-use crate::client::fs::{Handle, Lock};
-use crate::types::{LockKind, LockMode};
+use okapifs_client::fs::{Handle, Lock};
+use okapifs_protocol::types::{LockKind, LockMode};
 
 /// The kernel refuses to read a request into a buffer of less than 8 KiB.
 const BUFFER_BYTES: usize = 16 << 10;
@@ -35,22 +35,22 @@ const NO_REQUEST: u64 = 1;
 
 /// The kernel's FUSE_INIT and its answer, which hold for the life of a connection.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(in crate::fuse) struct Handshake {
+pub(crate) struct Handshake {
     request: Vec<u8>,
     reply: Vec<u8>,
 }
 
 /// A request that waits for a lock.
 #[derive(Clone, Copy, Debug, Encode, Decode)]
-pub(crate) struct LockWait {
-    pub(in crate::fuse) unique: u64,
-    pub(in crate::fuse) thread: u32,
-    pub(in crate::fuse) handle: Handle,
-    pub(in crate::fuse) lock: Lock,
+pub struct LockWait {
+    pub(crate) unique: u64,
+    pub(crate) thread: u32,
+    pub(crate) handle: Handle,
+    pub(crate) lock: Lock,
 }
 
 /// Our end of the socket pair from which a session still reads.
-pub(in crate::fuse) struct Feed {
+pub(crate) struct Feed {
     socket: UnixDatagram,
     /// The session's descriptor.
     theirs: RawFd,
@@ -58,7 +58,7 @@ pub(in crate::fuse) struct Feed {
 }
 
 /// Performs the handshake of a new connection.
-pub(in crate::fuse) fn perform<F: Filesystem>(
+pub(crate) fn perform<F: Filesystem>(
     filesystem: F,
     mut device: &File,
     threads: usize,
@@ -73,7 +73,7 @@ pub(in crate::fuse) fn perform<F: Filesystem>(
 }
 
 /// Repeats a handshake, and fails unless `filesystem` answers it in the same way.
-pub(in crate::fuse) fn repeat<F: Filesystem>(
+pub(crate) fn repeat<F: Filesystem>(
     filesystem: F,
     handshake: &Handshake,
     threads: usize,
@@ -107,7 +107,7 @@ fn start<F: Filesystem>(
 
 impl Feed {
     /// Sends the session a request as the kernel has sent it. The session must be running.
-    pub(in crate::fuse) fn send(
+    pub(crate) fn send(
         &self,
         LockWait { unique, thread, handle, lock }: LockWait,
     ) -> io::Result<()> {
@@ -124,7 +124,7 @@ impl Feed {
     }
 
     /// Makes the session use the device from now on. The session must still exist.
-    pub(in crate::fuse) fn replace_with(self, device: &File) -> io::Result<()> {
+    pub(crate) fn replace_with(self, device: &File) -> io::Result<()> {
         // SAFETY: dup3(2) takes only numbers. The session owns `theirs`, which stays open.
         if unsafe { libc::dup3(device.as_raw_fd(), self.theirs, libc::O_CLOEXEC) } < 0 {
             return Err(io::Error::last_os_error());

@@ -29,30 +29,30 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::env::system::proc::{self, Stat};
-use crate::fuse::connection::Connection;
+use crate::connection::Connection;
+use okapifs_runtime::system::proc::{self, Stat};
 
 /// The pause between two checks.
 const PAUSE: Duration = Duration::from_micros(20);
 
 /// The name prefix of fuser's reader threads. A number follows it.
-pub(in crate::fuse) const READERS: &str = "fuser-";
+pub(crate) const READERS: &str = "fuser-";
 
 /// The barrier for one FUSE connection.
-pub(in crate::fuse) struct Listening {
+pub(crate) struct Listening {
     device: OwnedFd,
     connection: Connection,
 }
 
 impl Listening {
     /// Creates the barrier. `device` is a descriptor of the connection.
-    pub(in crate::fuse) fn new(device: OwnedFd, connection: Connection) -> Self {
+    pub(crate) fn new(device: OwnedFd, connection: Connection) -> Self {
         Self { device, connection }
     }
 
     /// Waits until every message that the kernel has sent so far has reached the filesystem, or the
     /// connection has ended. Must not be called on a FUSE thread, which would wait for itself.
-    pub(in crate::fuse) fn hear_out(&self) -> io::Result<()> {
+    pub(crate) fn hear_out(&self) -> io::Result<()> {
         let readers = readers()?;
         if readers.is_empty() {
             return Err(io::Error::other(format!(

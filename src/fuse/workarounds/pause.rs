@@ -23,15 +23,15 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 
 use super::handshake::LockWait;
-use crate::env::task;
-use crate::fuse::reply::Question;
+use crate::reply::Question;
+use okapifs_runtime::task;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 type LockQuestion = Arc<Question<ReplyEmpty>>;
 
 #[derive(Default)]
-pub(in crate::fuse) struct Pause {
+pub(crate) struct Pause {
     threads: Mutex<Threads>,
     ended: Condvar,
     /// True while waits for locks must rest.
@@ -56,7 +56,7 @@ struct Threads {
 struct Count(Arc<AtomicUsize>);
 
 /// Counts as one until it is dropped.
-pub(in crate::fuse) struct Counted(Arc<AtomicUsize>);
+pub(crate) struct Counted(Arc<AtomicUsize>);
 
 impl Count {
     fn add(&self) -> Counted {
@@ -76,7 +76,7 @@ impl Drop for Counted {
 }
 
 /// Ends the pause when it is dropped.
-pub(crate) struct Paused(Arc<Pause>);
+pub struct Paused(Arc<Pause>);
 
 impl Drop for Paused {
     fn drop(&mut self) {
@@ -90,7 +90,7 @@ impl Drop for Paused {
 impl Paused {
     /// Keeps the threads parked for good, and returns the waits that are still unanswered. This
     /// process no longer answers them.
-    pub(crate) fn give_up(self) -> Vec<LockWait> {
+    pub fn give_up(self) -> Vec<LockWait> {
         let waits = std::mem::take(&mut *self.0.waits.lock());
         std::mem::forget(self);
         waits
@@ -112,7 +112,7 @@ impl Drop for Listed<'_> {
 
 impl Pause {
     /// Parks this many threads, and waits until every call has ended or rests.
-    pub(in crate::fuse) async fn begin(
+    pub(crate) async fn begin(
         self: &Arc<Self>,
         mountpoint: PathBuf,
         threads: usize,
@@ -128,12 +128,12 @@ impl Pause {
     }
 
     /// Makes waits for locks rest from the start, in a process that does not read the device yet.
-    pub(in crate::fuse) fn hold_waits(self: &Arc<Self>) -> Paused {
+    pub(crate) fn hold_waits(self: &Arc<Self>) -> Paused {
         self.is_on.send_replace(true);
         Paused(Arc::clone(self))
     }
 
-    pub(in crate::fuse) fn resting(&self) -> usize {
+    pub(crate) fn resting(&self) -> usize {
         self.resting.get()
     }
 
@@ -160,7 +160,7 @@ impl Pause {
 
     /// Called with the caller of each statfs request. If the request asks this FUSE thread to park,
     /// returns the function to call after answering it.
-    pub(in crate::fuse) fn parks(&self, caller: u32) -> Option<impl FnOnce() + use<'_>> {
+    pub(crate) fn parks(&self, caller: u32) -> Option<impl FnOnce() + use<'_>> {
         let mut threads = self.threads.lock();
         let round = threads.round;
         threads.caller.take_if(|parking| *parking == caller)?;
@@ -169,12 +169,12 @@ impl Pause {
     }
 
     /// Counts a call that a pause has to wait for.
-    pub(in crate::fuse) fn count_call(&self) -> Counted {
+    pub(crate) fn count_call(&self) -> Counted {
         self.calls.add()
     }
 
     /// Runs `attempt`, which waits for a lock. A pause cancels it, and it starts again afterwards.
-    pub(in crate::fuse) async fn wait_for_lock<F: Future>(
+    pub(crate) async fn wait_for_lock<F: Future>(
         &self,
         wait: LockWait,
         question: LockQuestion,

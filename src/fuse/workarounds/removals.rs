@@ -22,7 +22,7 @@
 //!
 //! * While the mount is being replaced, the call would restart on the successor.
 //! * A request that is resent after a crash may have used up the restart.
-//! * So may an earlier reply in the same system call ([`retries`](crate::fuse::retries)).
+//! * So may an earlier reply in the same system call ([`retries`](crate::retries)).
 //! * While another mount changes the directory, any thread's lookup can drop the name first. The
 //!   second ESTALE would then reach the program.
 //! * The NFS server and other kernel threads would pass the error on.
@@ -37,18 +37,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bincode::{Decode, Encode};
 use parking_lot::Mutex;
 
-use crate::client::journal::{Journal, JournaledMap, requests, tables};
-use crate::fuse::inode_table::NameKey;
-use crate::fuse::mount_state::Shared;
-use crate::fuse::thread::Thread;
-use crate::types::{Errno, Ino};
+use crate::inode_table::NameKey;
+use crate::mount_state::Shared;
+use crate::thread::Thread;
+use okapifs_client::journal::{Journal, JournaledMap, requests, tables};
+use okapifs_protocol::types::{Errno, Ino};
 
 /// A removal: the calling thread, the directory and the name. A thread makes only one system call
 /// at a time.
 type Removal = (u32, Ino, Vec<u8>);
 
 /// The removals in progress.
-pub(in crate::fuse) struct Removals {
+pub(crate) struct Removals {
     overlayfs: Mutex<JournaledMap<ServesOverlayfs>>,
     steps: Mutex<JournaledMap<Step>>,
     gives_way: Arc<AtomicBool>,
@@ -75,7 +75,7 @@ tables! {
 }
 
 impl Removals {
-    pub(in crate::fuse) fn new(journal: &Journal) -> Self {
+    pub(crate) fn new(journal: &Journal) -> Self {
         Self {
             overlayfs: Mutex::new(JournaledMap::new(journal)),
             steps: Mutex::new(JournaledMap::new(journal)),
@@ -84,7 +84,7 @@ impl Removals {
     }
 
     /// Called on each lookup. Returns true if the kernel must drop the name first.
-    pub(in crate::fuse) fn drops(&self, thread: u32, dir: Ino, name: &[u8]) -> bool {
+    pub(crate) fn drops(&self, thread: u32, dir: Ino, name: &[u8]) -> bool {
         let mut steps = self.steps.lock();
         if steps.is_empty() {
             return false;
@@ -95,17 +95,17 @@ impl Removals {
     }
 
     /// Returns the flag that the caller sets while the mount is being replaced.
-    pub(in crate::fuse) fn gives_way(&self) -> Arc<AtomicBool> {
+    pub(crate) fn gives_way(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.gives_way)
     }
 
-    pub(in crate::fuse) fn inherit(&self) {
+    pub(crate) fn inherit(&self) {
         self.steps.lock().inherit();
         self.overlayfs.lock().inherit();
     }
 
     /// Records that overlayfs has an upper directory on this mount.
-    pub(in crate::fuse) fn serves_overlayfs(&self) {
+    pub(crate) fn serves_overlayfs(&self) {
         self.overlayfs.lock().insert((), ServesOverlayfs);
     }
 
@@ -132,7 +132,7 @@ impl Removals {
 
 impl Shared {
     /// Removes the name of an inode that is not a directory.
-    pub(in crate::fuse) async fn unlink(&self, removal: Removal) -> Result<(), Errno> {
+    pub(crate) async fn unlink(&self, removal: Removal) -> Result<(), Errno> {
         let (_, dir, name) = &removal;
         let Some(ino) = self.fs.remove_deferred(*dir, name, false).await else {
             self.keep_referred(removal.clone()).await?;
@@ -146,7 +146,7 @@ impl Shared {
 
     /// Called before a name is removed or replaced. Has the monitors keep the file if the kernel
     /// still uses it. Returns [`Errno::Stale`] to make the kernel restart the system call.
-    pub(in crate::fuse) async fn keep_referred(&self, removal: Removal) -> Result<(), Errno> {
+    pub(crate) async fn keep_referred(&self, removal: Removal) -> Result<(), Errno> {
         let (thread, dir, name) = &removal;
         let is_retry = self.retries.take(*thread);
         let is_dropped = self.removals.end(&removal);

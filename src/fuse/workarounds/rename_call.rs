@@ -1,5 +1,5 @@
 //! Reads from `/proc` which rename a thread is making, for [`renames`](super::renames) and
-//! [`moved_dirs`](crate::fuse::moved_dirs).
+//! [`moved_dirs`](crate::moved_dirs).
 //!
 //! Everything here can block and can send requests to this same mount, so it runs on a thread for
 //! blocking calls.
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_micros(50);
 
 /// The name that is being renamed.
 #[derive(Debug)]
-pub(in crate::fuse) struct Source {
+pub(crate) struct Source {
     pub dir: INodeNo,
     pub name: Vec<u8>,
 }
@@ -37,7 +37,7 @@ struct PathArgument {
 
 /// Returns the source of the rename that `thread` is making, if the target is `name` in `dir` and
 /// both are on the filesystem numbered `device`.
-pub(in crate::fuse) fn source(
+pub(crate) fn source(
     thread: u32,
     device: &str,
     (dir, name): (INodeNo, &[u8]),
@@ -55,11 +55,7 @@ pub(in crate::fuse) fn source(
 }
 
 /// Makes the kernel look up the target of the rename that `thread` is making, if there is one.
-pub(in crate::fuse) fn look_up_target(
-    thread: u32,
-    device: &str,
-    patience: Duration,
-) -> io::Result<()> {
+pub(crate) fn look_up_target(thread: u32, device: &str, patience: Duration) -> io::Result<()> {
     let Some([_, to]) = parse(&system_call(thread, patience)?) else { return Ok(()) };
     let path = read_path(&File::open(format!("/proc/{thread}/mem"))?, to)?;
     match resolve(thread, device, to.start, &path) {
@@ -146,11 +142,7 @@ fn resolve(thread: u32, device: &str, start: i32, path: &[u8]) -> io::Result<Opt
 
 /// The inode that has `name` in `dir`, if it is on the filesystem numbered `device`. An empty name
 /// stands for `dir` itself.
-pub(in crate::fuse) fn node_at(
-    dir: &OwnedFd,
-    name: &[u8],
-    device: &str,
-) -> io::Result<Option<INodeNo>> {
+pub(crate) fn node_at(dir: &OwnedFd, name: &[u8], device: &str) -> io::Result<Option<INodeNo>> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
     let found = statx(dir, name, flags, StatxFlags::INO)?;
     let is_ours = format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) == device;

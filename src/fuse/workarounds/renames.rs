@@ -20,16 +20,17 @@
 
 use std::time::Duration;
 
+use bincode::{Decode, Encode};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::rename_call::{self, Source};
-use crate::client::journal::{Journal, JournaledMap, tables};
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::task;
-use crate::fuse::inode_table::NameKey;
-use crate::fuse::mount_state::Shared;
-use crate::types::{Attr, Errno, Ino};
+use crate::inode_table::NameKey;
+use crate::mount_state::Shared;
+use okapifs_client::journal::{Journal, JournaledMap, tables};
+use okapifs_protocol::types::{Attr, Errno, Ino};
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_runtime::task;
 
 /// A rename sets the ctime, so an inode with an older ctime than this was not just renamed. The
 /// value is twice the largest difference between the clocks of a cluster.
@@ -39,21 +40,25 @@ const RECENT_SECONDS: i64 = 10 * 60;
 /// on a directory that the same system call has locked.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// For each thread whose rename has lost a race, the source and the target.
-pub(in crate::fuse) struct LostRenames(pub(in crate::fuse) Mutex<JournaledMap<(NameKey, NameKey)>>);
-tables!(LostRenames: u64 => (NameKey, NameKey));
+/// The source and the target of a rename.
+#[derive(Clone, PartialEq, Debug, Encode, Decode)]
+pub(crate) struct Names(NameKey, NameKey);
+
+/// The names of each thread whose rename has lost a race.
+pub(crate) struct LostRenames(pub(crate) Mutex<JournaledMap<Names>>);
+tables!(LostRenames: u64 => Names);
 
 impl LostRenames {
-    pub(in crate::fuse) fn new(journal: &Journal) -> Self {
+    pub(crate) fn new(journal: &Journal) -> Self {
         Self(Mutex::new(JournaledMap::new(journal)))
     }
 
-    pub(in crate::fuse) fn has(&self, thread: u32, names: (NameKey, NameKey)) -> bool {
-        self.0.lock().get(&thread.into()) == Some(&names)
+    pub(crate) fn has(&self, thread: u32, (source, target): (NameKey, NameKey)) -> bool {
+        self.0.lock().get(&thread.into()) == Some(&Names(source, target))
     }
 
     /// Removes a thread's entry. Each lookup and rename calls this.
-    pub(in crate::fuse) fn forget(&self, thread: u32) {
+    pub(crate) fn forget(&self, thread: u32) {
         self.0.lock().remove(thread.into());
     }
 }
@@ -61,7 +66,7 @@ impl LostRenames {
 impl Shared {
     /// Returns the error with which to answer a lookup that found `attr`, if the kernel would
     /// otherwise skip a rename.
-    pub(in crate::fuse) async fn check_rename_target(
+    pub(crate) async fn check_rename_target(
         &self,
         thread: u32,
         (dir, name): (Ino, &[u8]),
@@ -88,7 +93,7 @@ impl Shared {
             Err(Errno::NotFound) => {
                 // The kernel checks no permissions for a target that it believes absent, so the
                 // rename must fail even if the source is created again before it arrives.
-                self.lost_renames.0.lock().insert(thread.into(), (source, target));
+                self.lost_renames.0.lock().insert(thread.into(), Names(source, target));
                 Err(Errno::NotFound)
             }
             Err(errno) => Err(errno),

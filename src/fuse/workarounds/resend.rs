@@ -14,8 +14,8 @@ use std::{io, thread};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::listening::READERS;
-use crate::env::system::proc::{self, Stat};
-use crate::fuse::mount_state::Shared;
+use crate::mount_state::Shared;
+use okapifs_runtime::system::proc::{self, Stat};
 
 /// A request that never had to wait has a number this close to the latest one.
 const NUMBERS_NEARBY: u64 = 100_000;
@@ -24,7 +24,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Shared {
     /// Call this before any request is read.
-    pub(in crate::fuse) fn recall_requests(&self) -> io::Result<()> {
+    pub(crate) fn recall_requests(&self) -> io::Result<()> {
         if self.notifier.resend()? {
             return Ok(());
         }
@@ -53,14 +53,14 @@ impl Shared {
 }
 
 /// Returns false once the filesystem is unmounted everywhere, or its connection is aborted.
-pub(crate) fn is_connected(device: impl AsFd) -> io::Result<bool> {
+pub fn is_connected(device: impl AsFd) -> io::Result<bool> {
     let mut device = [PollFd::new(&device, PollFlags::empty())];
     poll(&mut device, Some(&Timespec::default()))?;
     Ok(!device[0].revents().contains(PollFlags::ERR))
 }
 
 /// Waits until no thread of a killed daemon can read a request or change its journal.
-pub(crate) fn wait_for_dead_threads(pid: u32) {
+pub fn wait_for_dead_threads(pid: u32) {
     let since = Instant::now();
     let threads = || proc::threads(pid).into_iter().flatten();
     while threads().any(|thread| may_act(&thread)) && since.elapsed() < EXIT_TIMEOUT {

@@ -6,14 +6,14 @@
 //! ([`namespace::backup`]). These backups are at most about ten seconds behind.
 //!
 //! A backup begins with a full copy, made in portions while the state keeps changing. Each portion
-//! includes the changes since the previous one ([`wire::backup`](crate::wire::backup)). Once the
+//! includes the changes since the previous one ([`wire::backup`](okapifs_protocol::wire::backup)). Once the
 //! copy is complete, only changes follow.
 //!
 //! The monitors keep nothing for backups except the latest changes ([`ring`]). Every monitor keeps
 //! them, because any of them may become the next leader, and [saves](saved) them across a clean
 //! restart. A server reports its backup's progress with each request. A backup starts over if it
 //! lags behind the oldest change that is kept. So does a backup from an earlier
-//! [incarnation](crate::types::Incarnation), because it may belong to a diverged history, and one
+//! [incarnation](okapifs_protocol::types::Incarnation), because it may belong to a diverged history, and one
 //! from before a [migration](super::migrations), because it may lack records.
 
 mod ring;
@@ -26,11 +26,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use self::ring::Ring;
-use crate::env::clock::Clock;
-use crate::monitor::namespace::{backup, query};
-use crate::monitor::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError};
-use crate::types::{ClusterId, Levels, OpSeq};
-use crate::wire::backup::{Change, Mark, Part, Progress, Turn};
+use crate::namespace::{backup, query};
+use crate::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError};
+use okapifs_protocol::types::{ClusterId, Levels, OpSeq};
+use okapifs_protocol::wire::backup::{Change, Mark, Part, Progress, Turn};
+use okapifs_runtime::clock::Clock;
 
 /// Changes are batched for at most this long before they are sent.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
-use crate::types::OpSeq;
-use crate::wire::backup::{Change, Mark};
-use crate::wire::{decode, encode};
+use okapifs_protocol::types::OpSeq;
+use okapifs_protocol::wire::backup::{Change, Mark};
+use okapifs_protocol::wire::{decode, encode};
 
 /// The maximum total size of the changes in the ring.
 const KEPT_BYTES: u64 = 32 << 20;

@@ -17,11 +17,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use super::ring::Contents;
-use crate::env::disk::Disk;
-use crate::env::system::disk::SystemDisk;
-use crate::env::system::files::{SECRET, remove_if_exists};
-use crate::types::ClusterId;
-use crate::wire::{decode_unbounded, encode_unbounded};
+use okapifs_protocol::types::ClusterId;
+use okapifs_protocol::wire::{decode_unbounded, encode_unbounded};
+use okapifs_runtime::disk::Disk;
+use okapifs_runtime::system::disk::SystemDisk;
+use okapifs_runtime::system::files::{SECRET, remove_if_exists};
 
 /// The file's name in the monitor's directory.
 pub(super) const NAME: &str = "recent-changes";
@@ -77,9 +77,9 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::monitor::backup::ring::Ring;
-    use crate::types::OpSeq;
-    use crate::wire::formats::{Format, check};
+    use crate::backup::ring::Ring;
+    use okapifs_protocol::types::OpSeq;
+    use okapifs_protocol::wire::formats::{Format, check};
 
     const CLUSTER: ClusterId = ClusterId(7);
 

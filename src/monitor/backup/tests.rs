@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::env::random::Random;
-use crate::env::sim::{ManualClock, SeededRandom};
-use crate::monitor::store::memory::MemoryStore;
-use crate::monitor::store::prefix_end;
-use crate::types::{Incarnation, Levels, OpSeq, Timestamp};
+use crate::store::memory::MemoryStore;
+use crate::store::prefix_end;
+use okapifs_protocol::types::{Incarnation, Levels, OpSeq, Timestamp};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::{ManualClock, SeededRandom};
 
 const CLUSTER: ClusterId = ClusterId(7);
 

@@ -13,12 +13,12 @@
 //! 3. Before it serves anything, the leader commits `Action::Migrate`. That raises the level without
 //!    asking the members, and restarts the metadata backups.
 //!
-//! Only this folder names a level below [`Levels::OURS`](crate::types::Levels::OURS). When a release
+//! Only this folder names a level below [`Levels::OURS`](okapifs_protocol::types::Levels::OURS). When a release
 //! drops a level, the state machine's checks for the next level move here.
 
 /// A behaviour of the state machine that began at some level. Every running cluster follows all.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Rule {
+pub enum Rule {
     /// An evicted session keeps its inode numbers, so that it can replay the files that it created.
     KeptInodeNumbers,
     /// An operation that finds a held file in place of a directory waits for the grant.

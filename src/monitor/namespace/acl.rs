@@ -1,5 +1,5 @@
 //! POSIX ACLs, stored as extended attributes and kept consistent with the mode
-//! ([`crate::types::acl`]).
+//! ([`okapifs_protocol::types::acl`]).
 
 use super::attrs::put_xattr;
 use super::fail::Fail;
@@ -7,9 +7,9 @@ use super::inodes::At;
 use super::keys;
 use super::records::Inode;
 use super::txn::{Txn, get};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL, Inherited};
-use crate::types::{Errno, Ino};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL, Inherited};
+use okapifs_protocol::types::{Errno, Ino};
 
 const SETGID: u16 = 0o2000;
 

@@ -13,13 +13,13 @@ use super::{
     moves, orphans, protection, quota, receipts, relocate, rename, retention, rise, servers,
     sessions, stripes, sweep, tree, trust, usage, volumes,
 };
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{
+use crate::migrations::Rule;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{
     DataVersion, Errno, FileKind, Ino, OpSeq, SessionId, Slot, SlotSeq, VolumeId, VolumePolicy,
     limits,
 };
-use crate::wire::mutations::{Mutation, Op, Reply};
+use okapifs_protocol::wire::mutations::{Mutation, Op, Reply};
 
 /// The stored reply of a mutation that is partly applied. Its session continues it, but the client
 /// gets this reply if that session ends first.

@@ -12,10 +12,10 @@ use super::inodes::{At, live, touch};
 use super::keys;
 use super::records::{Inode, Xattr};
 use super::txn::{Txn, exists, get};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Errno, Ino, SessionId, Timestamp, limits, sealed};
-use crate::wire::lost_attrs::LostAttrs;
-use crate::wire::mutations::{AttrChanges, HeldAttrs, Reply, XattrMode};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Errno, Ino, SessionId, Timestamp, limits, sealed};
+use okapifs_protocol::wire::lost_attrs::LostAttrs;
+use okapifs_protocol::wire::mutations::{AttrChanges, HeldAttrs, Reply, XattrMode};
 
 /// Maximum size of an inode's list of extended attribute names, as `listxattr` returns it.
 const XATTR_LIST_MAX: u32 = 64 << 10;

@@ -16,9 +16,9 @@ use super::records::{
     Authority, Counter, Courtesy, Inode, Piece, Record, Server, SlotReply, Token, TokenTerms,
 };
 use super::txn::{get, scan};
-use crate::monitor::store::{Batch, Pair, Read, Slice, StoreError, prefix_end};
-use crate::types::{Extent, Ino, OpSeq, StripeId, TicketKey};
-use crate::wire::mutations::check_name;
+use crate::store::{Batch, Pair, Read, Slice, StoreError, prefix_end};
+use okapifs_protocol::types::{Extent, Ino, OpSeq, StripeId, TicketKey};
+use okapifs_protocol::wire::mutations::check_name;
 
 /// The key families that no backup holds. Stored replies and courtesy records are no secret, but
 /// they change constantly, and no session survives a recovery.
@@ -26,7 +26,7 @@ const LEFT_OUT: [&str; 5] =
     [Authority::TAG, Token::TAG, TokenTerms::TAG, Courtesy::TAG, SlotReply::TAG];
 
 /// Names and values of extended attributes.
-pub(crate) type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
+pub type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Returns true if the record with that key is backed up.
 pub(crate) fn is_backed_up(key: &[u8]) -> bool {
@@ -86,40 +86,40 @@ pub(crate) fn pairs_from<'a>(
 }
 
 /// Returns the number of bytes covered by the extents of all files.
-pub(crate) fn stored_bytes(read: &dyn Read) -> Result<u64, StoreError> {
+pub fn stored_bytes(read: &dyn Read) -> Result<u64, StoreError> {
     scan(read, &keys::all::<Inode>()).map(|found| found.map(|(_, inode)| inode.stored)).sum()
 }
 
 /// Reads an inode.
-pub(crate) fn inode(read: &dyn Read, ino: Ino) -> Result<Option<Inode>, StoreError> {
+pub fn inode(read: &dyn Read, ino: Ino) -> Result<Option<Inode>, StoreError> {
     get(read, &keys::inode(ino))
 }
 
 /// Returns the names in a directory, with their inode numbers.
-pub(crate) fn names(read: &dyn Read, dir: Ino) -> Result<Vec<(Ino, Vec<u8>)>, StoreError> {
+pub fn names(read: &dyn Read, dir: Ino) -> Result<Vec<(Ino, Vec<u8>)>, StoreError> {
     let found = scan(read, &keys::entries(dir));
     found.map(|found| found.map(|((_, _, name), entry)| (entry.ino, name))).collect()
 }
 
 /// Returns true if the monitors would accept this file name. A backup is an untrusted file that may
 /// have been modified.
-pub(crate) fn is_name(name: &[u8]) -> bool {
+pub fn is_name(name: &[u8]) -> bool {
     check_name(name).is_ok()
 }
 
 /// Returns the stripes that files refer to.
-pub(crate) fn stripes(read: &dyn Read) -> Result<BTreeSet<StripeId>, StoreError> {
+pub fn stripes(read: &dyn Read) -> Result<BTreeSet<StripeId>, StoreError> {
     scan(read, &keys::all::<Piece>()).map(|found| found.map(|(_, piece)| piece.stripe)).collect()
 }
 
 /// Returns the names and values of an inode's extended attributes.
-pub(crate) fn xattrs(read: &dyn Read, ino: Ino) -> Result<Xattrs, StoreError> {
+pub fn xattrs(read: &dyn Read, ino: Ino) -> Result<Xattrs, StoreError> {
     let found = scan(read, &keys::xattrs(ino));
     found.map(|found| found.map(|((_, name), xattr)| (name, xattr.value))).collect()
 }
 
 /// Returns the extents of a file in ascending order.
-pub(crate) fn extents(
+pub fn extents(
     read: &dyn Read,
     ino: Ino,
 ) -> Result<impl Iterator<Item = Result<Extent, StoreError>>, StoreError> {
@@ -129,8 +129,8 @@ pub(crate) fn extents(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::monitor::store::Store;
-    use crate::monitor::store::memory::MemoryStore;
+    use crate::store::Store;
+    use crate::store::memory::MemoryStore;
 
     #[test]
     fn a_backup_holds_every_record_but_no_secret() {

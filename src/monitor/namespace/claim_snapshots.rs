@@ -8,10 +8,10 @@ use super::inodes::At;
 use super::records::{Claim, ClaimSnapshot};
 use super::txn::{Txn, exists, get, scan, take};
 use super::{keys, query, retention, snapshots, usage};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::VolumeId;
-use crate::types::limits::NAME_MAX;
-use crate::wire::claims::{SNAPSHOT_PREFIX, Snapshot, Source, Stage, VolumeSize};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::VolumeId;
+use okapifs_protocol::types::limits::NAME_MAX;
+use okapifs_protocol::wire::claims::{SNAPSHOT_PREFIX, Snapshot, Source, Stage, VolumeSize};
 
 /// Snapshots count towards no quota, so each volume may have only this many.
 const SNAPSHOTS_MAX: usize = 64;

@@ -21,10 +21,10 @@ use super::inodes::At;
 use super::records::{Claim, ContainerVolume};
 use super::txn::{Txn, exists, get, scan};
 use super::{claim_snapshots, encryption, holds, keys, protection, query, retention};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Ino, Limit, Timestamp, VolumeChanges, VolumeId};
-use crate::wire::claims::{Change, NewVolume, SNAPSHOT_PREFIX, Source, Stage, Volume};
-use crate::wire::containers::{Change as ContainerChange, Settings, State};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Ino, Limit, Timestamp, VolumeChanges, VolumeId};
+use okapifs_protocol::wire::claims::{Change, NewVolume, SNAPSHOT_PREFIX, Source, Stage, Volume};
+use okapifs_protocol::wire::containers::{Change as ContainerChange, Settings, State};
 
 /// The longest `NAMESPACE/NAME` that Kubernetes allows.
 const CLAIM_NAME_MAX: usize = 63 + 1 + 253;

@@ -6,21 +6,21 @@
 use bincode::{Decode, Encode};
 
 use super::trust::action::{TrustAction, TrustOutcome};
-use crate::monitor::store::Batch;
-use crate::types::{
+use crate::store::Batch;
+use okapifs_protocol::types::{
     ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, OpSeq, Sealing, ServerChanges, ServerId,
     SessionId, Slot, SlotSeq, TicketKey, Timestamp, VolumeChanges, VolumeId, Width,
 };
-use crate::wire::claims::{self, Hold};
-use crate::wire::containers;
-use crate::wire::events::EventKind;
-use crate::wire::metadata::ClientInfo;
-use crate::wire::metadata::TakeOver;
-use crate::wire::mirrors::Mirror;
-use crate::wire::mutations::{Mutation, Reply};
-use crate::wire::peers::Profile;
-use crate::wire::servers::{Description, Drive, Register};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::wire::claims::{self, Hold};
+use okapifs_protocol::wire::containers;
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::metadata::ClientInfo;
+use okapifs_protocol::wire::metadata::TakeOver;
+use okapifs_protocol::wire::mirrors::Mirror;
+use okapifs_protocol::wire::mutations::{Mutation, Reply};
+use okapifs_protocol::wire::peers::Profile;
+use okapifs_protocol::wire::servers::{Description, Drive, Register};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// One Raft entry: a list of actions that are applied in order and independently, each with its own
 /// `OpSeq`.

@@ -25,12 +25,12 @@ use super::quota;
 use super::records::{Inode, Server};
 use super::stripes;
 use super::txn::{Txn, exists, get};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{
     Epoch, Errno, Extent, FileKind, Ino, SessionId, StripeId, StripePiece, StripeRecord, VolumeId,
     limits,
 };
-use crate::wire::mutations::{Commit, CommitPiece, PieceOutcome, Reply};
+use okapifs_protocol::wire::mutations::{Commit, CommitPiece, PieceOutcome, Reply};
 
 const BLOCK: u32 = limits::BLOCK;
 

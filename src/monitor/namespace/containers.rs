@@ -18,12 +18,12 @@ use super::txn::{Txn, exists, get, scan};
 use super::{
     claim_snapshots, events, keys, protection, query, retention, snapshots, usage, volumes,
 };
-use crate::crypto::Role;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{FileKind, Ino, Limit, OpSeq, Timestamp, VolumeChanges, VolumeId};
-use crate::wire::admin::{counted, listed};
-use crate::wire::containers::{Change, Listing, Settings, State, Volume};
-use crate::wire::events::EventKind;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{FileKind, Ino, Limit, OpSeq, Timestamp, VolumeChanges, VolumeId};
+use okapifs_protocol::wire::admin::{counted, listed};
+use okapifs_protocol::wire::containers::{Change, Listing, Settings, State, Volume};
+use okapifs_protocol::wire::events::EventKind;
 
 /// The directory for the volumes of an administrator's machine, unless another one is set.
 const DEFAULT_HOME: &str = "/containers";

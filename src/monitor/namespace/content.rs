@@ -15,12 +15,12 @@ use super::records::{Grant, Inode};
 use super::snapshot_view::Past;
 use super::snapshots;
 use super::txn::{Txn, get};
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::level::CTIME_LEVEL;
-use crate::types::{DataVersion, Errno, Extent, Ino, SessionId, Timestamp, limits};
-use crate::wire::mutations::{CloneRange, Op, Reply};
-use crate::wire::queries::SnapshotId;
+use crate::migrations::Rule;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::level::CTIME_LEVEL;
+use okapifs_protocol::types::{DataVersion, Errno, Extent, Ino, SessionId, Timestamp, limits};
+use okapifs_protocol::wire::mutations::{CloneRange, Op, Reply};
+use okapifs_protocol::wire::queries::SnapshotId;
 
 /// Maximum number of extents that one clone may copy. Each needs its own record and one or two `F`
 /// records.

@@ -17,10 +17,10 @@ use super::records::{Entry, Grant, Inode};
 use super::tree::Pinners;
 use super::txn::{Txn, get};
 use super::{attrs, feed, file_quota, grants, history, level, rename, sessions, tree};
-use crate::monitor::migrations::Rule;
-use crate::types::{Errno, FileKind, Ino, SessionId, Timestamp, limits};
-use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp, Named};
-use crate::wire::mutations::{Create, Rename, RenameMode, Reply};
+use crate::migrations::Rule;
+use okapifs_protocol::types::{Errno, FileKind, Ino, SessionId, Timestamp, limits};
+use okapifs_protocol::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp, Named};
+use okapifs_protocol::wire::mutations::{Create, Rename, RenameMode, Reply};
 
 /// Once deferred operations have changed this many records, the files that they remove are left for
 /// later commands to free, because one file may take half of a command.

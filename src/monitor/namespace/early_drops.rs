@@ -7,10 +7,10 @@ use super::inodes::At;
 use super::records::{EarlyDrop, Snapshot};
 use super::txn::{Txn, get, scan};
 use super::{events, keys, protection, snapshots};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{OpSeq, Timestamp, VolumeId};
-use crate::wire::admin::counted;
-use crate::wire::events::EventKind;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{OpSeq, Timestamp, VolumeId};
+use okapifs_protocol::wire::admin::counted;
+use okapifs_protocol::wire::events::EventKind;
 
 /// A volume that keeps losing history gets one event in this many seconds.
 const EVENT_INTERVAL_S: u64 = 3600;
@@ -51,7 +51,7 @@ pub(super) fn drop_snapshots(
 
 /// A volume whose history was dropped early.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Shortened {
+pub struct Shortened {
     pub(crate) volume: VolumeId,
     /// When that last happened.
     pub(crate) time: Timestamp,
@@ -60,7 +60,7 @@ pub(crate) struct Shortened {
 }
 
 /// Returns the volumes whose history was dropped early since it was last set.
-pub(crate) fn shortened(read: &dyn Read) -> Result<Vec<Shortened>, StoreError> {
+pub fn shortened(read: &dyn Read) -> Result<Vec<Shortened>, StoreError> {
     let of = |(volume, record): (VolumeId, EarlyDrop)| {
         let complete_since = complete_since(read, volume, &record)?;
         Ok(Shortened { volume, time: record.time, complete_since })

@@ -13,25 +13,22 @@ use super::level::follows;
 use super::records::{Encryption, Master};
 use super::txn::{Txn, exists, get, scan};
 use super::{keys, usage};
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Codec, Errno, Ino, Sealing, VolumeId, limits, sealed};
-use crate::wire::mutations::Op;
+use crate::migrations::Rule;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Codec, Errno, Ino, Sealing, VolumeId, limits, sealed};
+use okapifs_protocol::wire::mutations::Op;
 
 fn refused(why: &str) -> Outcome {
     Outcome::Refused(why.to_owned())
 }
 
 /// Returns the record that identifies the cluster's master key.
-pub(crate) fn master(read: &dyn Read) -> Result<Option<Master>, StoreError> {
+pub fn master(read: &dyn Read) -> Result<Option<Master>, StoreError> {
     get(read, &keys::master())
 }
 
 /// Returns a volume's encryption record, or `None` for a plain volume.
-pub(crate) fn encryption(
-    read: &dyn Read,
-    volume: VolumeId,
-) -> Result<Option<Encryption>, StoreError> {
+pub fn encryption(read: &dyn Read, volume: VolumeId) -> Result<Option<Encryption>, StoreError> {
     get(read, &keys::encryption(volume.present()))
 }
 

@@ -4,9 +4,9 @@ use super::inodes::{At, path};
 use super::keys;
 use super::records::{Counter, EventRecord};
 use super::txn::{Txn, get};
-use crate::monitor::store::StoreError;
-use crate::types::VolumeId;
-use crate::wire::events::EventKind;
+use crate::store::StoreError;
+use okapifs_protocol::types::VolumeId;
+use okapifs_protocol::wire::events::EventKind;
 
 /// The number of events that are kept.
 const EVENTS_MAX: u64 = 1000;

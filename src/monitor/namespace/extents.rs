@@ -17,8 +17,8 @@ use super::records::{Inode, Piece};
 use super::stripes::{References, windows};
 use super::txn::{Txn, get, scan};
 use super::usage;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Extent, Ino, StripeId, limits};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Extent, Ino, StripeId, limits};
 
 /// Maximum number of records that one step of a long operation changes by cutting. It is half of a
 /// command's limit, because other commands wait while it is applied, and a clone also inserts new

@@ -3,8 +3,8 @@
 //! A refusal is an ordinary reply and is the same on every monitor. A store failure is local to one
 //! monitor, and stops it.
 
-use crate::monitor::store::StoreError;
-use crate::types::Errno;
+use crate::store::StoreError;
+use okapifs_protocol::types::Errno;
 
 /// An error that ends an operation early. All of the operation's writes are discarded.
 #[derive(Debug, Clone)]

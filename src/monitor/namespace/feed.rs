@@ -1,4 +1,4 @@
-//! Describes applied operations for the [change feed](crate::wire::feed).
+//! Describes applied operations for the [change feed](okapifs_protocol::wire::feed).
 //!
 //! Each operation is described from the state right after it, so its paths are those of that
 //! moment. The descriptions stay in the transaction, and are dropped with it if it is refused. This
@@ -10,11 +10,11 @@ use super::content::Step;
 use super::inodes::At;
 use super::txn::{Txn, get, take};
 use super::{grants, keys, paths};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{FileKind, Ino, OpSeq, SessionId};
-use crate::wire::deferred_ops::DeferredOp;
-use crate::wire::feed::{Change, Kind};
-use crate::wire::mutations::{Create, Op, PieceOutcome, Rename, RenameMode, Reply};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{FileKind, Ino, OpSeq, SessionId};
+use okapifs_protocol::wire::deferred_ops::DeferredOp;
+use okapifs_protocol::wire::feed::{Change, Kind};
+use okapifs_protocol::wire::mutations::{Create, Op, PieceOutcome, Rename, RenameMode, Reply};
 
 /// A file with hard links is reported under at most this many names.
 const NAMES_MAX: usize = 16;

@@ -11,9 +11,9 @@ use super::quota::AHEAD_PART;
 use super::records::InodeReservation;
 use super::txn::{Txn, get, scan, take};
 use super::{keys, usage};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Errno, Ino, SessionId, VolumeId};
-use crate::wire::mutations::Reply;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Errno, Ino, SessionId, VolumeId};
+use okapifs_protocol::wire::mutations::Reply;
 
 /// The bounds of one reservation. A smaller one would not be worth its request.
 const RESERVED_MIN: u64 = 4;

@@ -22,12 +22,12 @@ use super::level::follows;
 use super::records::{Entry, Guard, Inode, Record};
 use super::snapshot_view::Past;
 use super::txn::{Txn, exists, get, scan};
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Read, StoreError, prefix_end};
-use crate::types::acl::ACCESS_ACL;
-use crate::types::gates::{EXECUTE, READ};
-use crate::types::{FileKind, Gate, Gates, Ino, OpSeq, VolumeId, limits};
-use crate::wire::queries::SnapshotId;
+use crate::migrations::Rule;
+use crate::store::{Read, StoreError, prefix_end};
+use okapifs_protocol::types::acl::ACCESS_ACL;
+use okapifs_protocol::types::gates::{EXECUTE, READ};
+use okapifs_protocol::types::{FileKind, Gate, Gates, Ino, OpSeq, VolumeId, limits};
+use okapifs_protocol::wire::queries::SnapshotId;
 
 /// A [`Guard`] that would cover more directories, or more bytes of ACLs, admits only the owner.
 const GUARD_DEPTH_MAX: usize = 256;

@@ -13,7 +13,7 @@
 //! Access to such a file by inode number must recall the delegation too ([`guarded`]).
 //!
 //! Under shared leases, other clients cache an inode without asking again (see
-//! [`leases`](crate::monitor::leases)). This module also lists the inodes whose cached state an
+//! [`leases`](crate::leases)). This module also lists the inodes whose cached state an
 //! operation invalidates.
 //!
 //! [`Outcome::Held`]: super::command::Outcome::Held
@@ -23,13 +23,13 @@ use super::keys;
 use super::level::follows;
 use super::records::Grant;
 use super::txn::{get, scan, take};
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::acl::ACCESS_ACL;
-use crate::types::{FileKind, Ino, OpSeq, SessionId, VolumeId};
-use crate::wire::deferred_ops::DeferredOp;
-use crate::wire::mutations::{Op, RenameMode};
-use crate::wire::queries::Query;
+use crate::migrations::Rule;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::acl::ACCESS_ACL;
+use okapifs_protocol::types::{FileKind, Ino, OpSeq, SessionId, VolumeId};
+use okapifs_protocol::wire::deferred_ops::DeferredOp;
+use okapifs_protocol::wire::mutations::{Op, RenameMode};
+use okapifs_protocol::wire::queries::Query;
 
 /// Returns the session that holds the exclusive grant of an inode.
 pub fn holder(read: &dyn Read, ino: Ino) -> Result<Option<SessionId>, StoreError> {
@@ -37,7 +37,7 @@ pub fn holder(read: &dyn Read, ino: Ino) -> Result<Option<SessionId>, StoreError
 }
 
 /// Returns the inodes in the list that another session holds, each with its holder.
-pub fn held_by_others(
+pub(crate) fn held_by_others(
     read: &dyn Read,
     session: SessionId,
     inos: &[Ino],
@@ -52,7 +52,7 @@ pub fn held_by_others(
 }
 
 /// Returns the exclusive grants of these inodes, each with the action that issued it.
-pub fn grants_of(read: &dyn Read, inos: &[Ino]) -> Result<Vec<(Ino, OpSeq)>, StoreError> {
+pub(crate) fn grants_of(read: &dyn Read, inos: &[Ino]) -> Result<Vec<(Ino, OpSeq)>, StoreError> {
     let grant = |ino: &Ino| Ok(get(read, &keys::grant(*ino))?.map(|grant| (*ino, grant.birth)));
     inos.iter().map(grant).filter_map(Result::transpose).collect()
 }
@@ -63,7 +63,7 @@ pub fn grants_of(read: &dyn Read, inos: &[Ino]) -> Result<Vec<(Ino, OpSeq)>, Sto
 /// # Errors
 ///
 /// Fails if the store fails.
-pub fn grants_in(
+pub(crate) fn grants_in(
     read: &dyn Read,
     volume: VolumeId,
     kind: FileKind,
@@ -95,7 +95,7 @@ pub(crate) fn grants_where(
 /// # Errors
 ///
 /// Fails if the store fails.
-pub fn still_held(read: &dyn Read, grants: &[(Ino, OpSeq)]) -> Result<Vec<Ino>, StoreError> {
+pub(crate) fn still_held(read: &dyn Read, grants: &[(Ino, OpSeq)]) -> Result<Vec<Ino>, StoreError> {
     let mut held = Vec::new();
     for (ino, birth) in grants {
         if get(read, &keys::grant(*ino))?.is_some_and(|grant| grant.birth == *birth) {
@@ -200,7 +200,7 @@ pub fn directories(op: &Op) -> Vec<Ino> {
 /// Truncate, punch, clone and commit list none: they require the caller's own grant, and without it
 /// they fail instead of waiting. A relocation changes nothing of which a holder could have a newer
 /// version.
-pub fn touched_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
+pub(crate) fn touched_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     let mut touched = touched_itself(read, op)?;
     if !matches!(op, Op::Create(_)) && !op.removes_name() {
         return guarded(read, touched);
@@ -281,7 +281,7 @@ fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
 }
 
 /// Returns the inodes that no other session may hold when the query is answered.
-pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, StoreError> {
+pub(crate) fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, StoreError> {
     match query {
         Query::Lookup { parent, name } => named(read, &[(*parent, name)]),
         Query::Attr { ino } | Query::Open { ino, .. } | Query::Map { ino, .. } => {
@@ -325,7 +325,7 @@ pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, Stor
 /// Other clients may have a lease on an inode that a deferred operation removes or renames, but
 /// that lease covers nothing that the operation changes. They may have the file open under the
 /// lease, however, and they report that when they return it.
-pub fn changed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
+pub(crate) fn changed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     if let Op::Steps(_) = op {
         return Ok(left_by_deferred(op).collect());
     }
@@ -347,7 +347,7 @@ fn left_by_deferred(op: &Op) -> impl Iterator<Item = Ino> {
 }
 
 /// Returns the inodes that the operation renames if it succeeds.
-pub fn moved_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
+pub(crate) fn moved_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     let Op::Rename(rename) = op else { return Ok(Vec::new()) };
     let exchanged =
         (rename.mode == RenameMode::Exchange).then_some((rename.new_parent, &rename.new_name));
@@ -362,7 +362,7 @@ pub fn moved_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
 /// because it changes state that clients may cache under leases that the leader does not know about
 /// yet. Exclusive grants are known from the start.
 #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
-pub fn waits_for_grace(op: &Op) -> bool {
+pub(crate) fn waits_for_grace(op: &Op) -> bool {
     match op {
         Op::Steps(_) => left_by_deferred(op).next().is_some(),
         Op::Create(_)
@@ -406,13 +406,13 @@ pub fn waits_for_grace(op: &Op) -> bool {
 }
 
 /// Returns true if the operation removes or renames a directory entry.
-pub fn names_anything(op: &Op) -> bool {
+pub(crate) fn names_anything(op: &Op) -> bool {
     op.removes_name() || left_by_deferred(op).next().is_some()
 }
 
 /// Returns the inodes that lose a name if the operation succeeds.
 #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
-pub fn removed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
+pub(crate) fn removed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     let (parent, name) = match op {
         Op::Unlink { parent, name } | Op::Rmdir { parent, name } => (*parent, name),
         Op::Rename(rename) if rename.mode.replaces() => (rename.new_parent, &rename.new_name),

@@ -31,9 +31,9 @@ use super::records::{Dead, Entry, Inode, Old, Piece, Record, Snapshot, Xattr};
 use super::snapshots::{latest, standing};
 use super::txn::{Txn, exists, get, last, parse, scan};
 use super::usage;
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Batch, Read, Slice, StoreError, prefix_end};
-use crate::types::{Extent, Ino, OpSeq, VolumeId};
+use crate::migrations::Rule;
+use crate::store::{Batch, Read, Slice, StoreError, prefix_end};
+use okapifs_protocol::types::{Extent, Ino, OpSeq, VolumeId};
 
 /// Maximum number of kept records that the removal of a volume examines.
 const LOOK: usize = 512;

@@ -24,11 +24,11 @@ use super::level::follows;
 use super::records::{Dead, Holding, Protection, Size, Snapshot, Volume};
 use super::txn::{Txn, exists, get, parse, scan};
 use super::{mirrors, usage};
-use crate::env::steady::Aging;
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Batch, Read, StoreError};
-use crate::types::{OpSeq, VolumeId};
-use crate::wire::queries::SnapshotId;
+use crate::migrations::Rule;
+use crate::store::{Batch, Read, StoreError};
+use okapifs_protocol::types::{OpSeq, VolumeId};
+use okapifs_protocol::wire::queries::SnapshotId;
+use okapifs_runtime::steady::Aging;
 
 /// The metadata that a snapshot from before the counting is assumed to hold, in bytes.
 const UNCOUNTED_METADATA: u64 = 1 << 20;

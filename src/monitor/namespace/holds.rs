@@ -19,10 +19,10 @@ use super::inodes::At;
 use super::records::HoldRecord;
 use super::txn::{Txn, exists, get};
 use super::{containers, keys, sessions};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{SessionId, VolumeId};
-use crate::wire::claims::{Hold, Holder};
-use crate::wire::metadata::ClientInfo;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{SessionId, VolumeId};
+use okapifs_protocol::wire::claims::{Hold, Holder};
+use okapifs_protocol::wire::metadata::ClientInfo;
 
 pub(crate) fn latest(read: &dyn Read, volume: VolumeId) -> Result<Option<HoldRecord>, StoreError> {
     get(read, &keys::hold(volume))

@@ -18,9 +18,9 @@ use super::keys::{self, IdKind};
 use super::records::{Counter, Session};
 use super::servers;
 use super::txn::{Txn, exists, get, take};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Incarnation, OpSeq};
-use crate::wire::servers::Witnessed;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Incarnation, OpSeq};
+use okapifs_protocol::wire::servers::Witnessed;
 
 /// Returns the `OpSeq` of the action that follows `op`.
 pub(super) fn next_op(read: &dyn Read, op: OpSeq, action: &Action) -> Result<OpSeq, StoreError> {

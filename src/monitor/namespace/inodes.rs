@@ -4,9 +4,9 @@ use super::fail::Fail;
 use super::keys;
 use super::records::{Entry, Inode};
 use super::txn::{Txn, get};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Errno, FileKind, Ino, OpSeq, Timestamp, limits};
-use crate::wire::mutations::is_too_long;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Errno, FileKind, Ino, OpSeq, Timestamp, limits};
+use okapifs_protocol::wire::mutations::is_too_long;
 
 /// The log position and time of an action.
 #[derive(Clone, Copy, Debug)]

@@ -85,13 +85,13 @@ use super::records::{
     Server, Session, SessionSubtree, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage,
     Volume, VolumeHome, Xattr,
 };
-use crate::crypto::Role;
-use crate::monitor::store::{Slice, prefix_end};
-use crate::types::{
+use crate::store::{Slice, prefix_end};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{
     Ino, MonitorId, OpSeq, ServerId, SessionId, ShardIndex, Slot, StripeId, TokenHash, VolumeId,
     limits,
 };
-use crate::wire::shards::ShardId;
+use okapifs_protocol::wire::shards::ShardId;
 
 /// Bytes of file offset that one `F` record covers (*format*).
 pub(super) const WINDOW_BYTES: u64 = 16 << 20;

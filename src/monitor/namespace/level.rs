@@ -12,16 +12,16 @@
 //! are kept for ten minutes. Each record names the release that its owner runs. A process that
 //! joins later with a lower level is refused with an explanation. So no member that runs lacks
 //! support for the level. `apply` enforces this itself, whatever the leader assumed when it
-//! proposed the raise. Only a [migration](crate::monitor::migrations) ignores the records, because
+//! proposed the raise. Only a [migration](crate::migrations) ignores the records, because
 //! their owners have stopped.
 
 use super::command::Outcome;
 use super::keys;
 use super::records::{Evicted, Monitor, MonitorState, Server, Session};
 use super::txn::{get, scan};
-use crate::monitor::migrations::{FIRST_LEVEL, Rule};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Levels, Program};
+use crate::migrations::{FIRST_LEVEL, Rule};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Levels, Program};
 
 /// Returns the cluster's level.
 pub fn level(read: &dyn Read) -> Result<u32, StoreError> {
@@ -31,7 +31,7 @@ pub fn level(read: &dyn Read) -> Result<u32, StoreError> {
 }
 
 /// Returns true if a rule holds in this state. It does, unless the state awaits its migration.
-pub(crate) fn follows(read: &dyn Read, rule: Rule) -> Result<bool, StoreError> {
+pub fn follows(read: &dyn Read, rule: Rule) -> Result<bool, StoreError> {
     Ok(level(read)? >= rule.since())
 }
 

@@ -26,9 +26,9 @@ use super::inodes::{At, live};
 use super::keys;
 use super::records::{LockDelegation, Locks};
 use super::txn::{Txn, exists, get, scan, take};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Conflict, Errno, Ino, LockRequest, LockTable, SessionId, limits};
-use crate::wire::mutations::{Op, Reply};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Conflict, Errno, Ino, LockRequest, LockTable, SessionId, limits};
+use okapifs_protocol::wire::mutations::{Op, Reply};
 
 /// The number of locked files that one command examines when a session ends. It is small because a
 /// record may be long.
@@ -151,12 +151,12 @@ pub(super) fn holders(read: &dyn Read, ino: Ino) -> Result<BTreeSet<SessionId>, 
 }
 
 /// Returns the session that has a file's lock delegation.
-pub(crate) fn delegate_of(read: &dyn Read, ino: Ino) -> Result<Option<SessionId>, StoreError> {
+pub fn delegate_of(read: &dyn Read, ino: Ino) -> Result<Option<SessionId>, StoreError> {
     Ok(get(read, &keys::lock_delegation(ino))?.map(|delegation| delegation.session))
 }
 
 /// Returns every file whose locks are delegated, with the holder.
-pub(crate) fn delegations(read: &dyn Read) -> Result<Vec<(Ino, SessionId)>, StoreError> {
+pub fn delegations(read: &dyn Read) -> Result<Vec<(Ino, SessionId)>, StoreError> {
     let all = scan(read, &keys::all::<LockDelegation>());
     all.map(|found| found.map(|(ino, delegation)| (ino, delegation.session))).collect()
 }
@@ -198,7 +198,7 @@ pub(super) fn in_the_way(
 
 /// Returns the locks on a file for which programs may wait. A delegated file has none, so that a
 /// waiter tries again and thereby recalls the delegation.
-pub(crate) fn of(read: &dyn Read, ino: Ino) -> Result<LockTable, StoreError> {
+pub fn of(read: &dyn Read, ino: Ino) -> Result<LockTable, StoreError> {
     if delegate_of(read, ino)?.is_some() { Ok(LockTable::default()) } else { stored(read, ino) }
 }
 

@@ -7,12 +7,12 @@ use super::level::follows;
 use super::records::{Described, MachineRecord, Server};
 use super::txn::{Txn, exists, get, scan, take};
 use super::{keys, mirrors};
-use crate::crypto::Role;
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{ServerId, TokenHash};
-use crate::wire::machines::host;
-use crate::wire::registry::{Facts, Registry, machine_of_agent};
+use crate::migrations::Rule;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{ServerId, TokenHash};
+use okapifs_protocol::wire::machines::host;
+use okapifs_protocol::wire::registry::{Facts, Registry, machine_of_agent};
 
 pub(crate) fn facts(read: &dyn Read, machine: &str) -> Result<Facts, StoreError> {
     Ok(get(read, &keys::machine(machine))?.unwrap_or_default().facts)

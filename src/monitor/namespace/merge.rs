@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use crate::monitor::store::{Slice, StoreError};
+use crate::store::{Slice, StoreError};
 
 /// The merge of two sorted iterators. If both have a key, the second one's value is used.
 pub(super) struct Merged<A: Iterator, B: Iterator> {

@@ -10,11 +10,11 @@ use super::inodes::At;
 use super::records::{MirrorRecord, Snapshot};
 use super::txn::{Txn, scan};
 use super::{keys, query, snapshots};
-use crate::env::steady::Aging;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Ino, VolumeId, limits};
-use crate::wire::mirrors::{Mirror, TEMPORARY, TEXT_BYTES_MAX, TOO_MANY_SNAPSHOTS};
-use crate::wire::queries::SnapshotId;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Ino, VolumeId, limits};
+use okapifs_protocol::wire::mirrors::{Mirror, TEMPORARY, TEXT_BYTES_MAX, TOO_MANY_SNAPSHOTS};
+use okapifs_protocol::wire::queries::SnapshotId;
+use okapifs_runtime::steady::Aging;
 
 const MIRRORS_MAX: usize = 200;
 /// Maximum number of volumes that one command takes snapshots of.

@@ -62,7 +62,7 @@
 /// check it, because all monitors apply the same command, and a panic would stop all of them.
 macro_rules! invariant {
     ($condition:expr, $message:literal) => {
-        if cfg!(any(test, debug_assertions)) {
+        if cfg!(any(test, feature = "testing", debug_assertions)) {
             assert!($condition, $message);
         }
     };
@@ -71,7 +71,7 @@ macro_rules! invariant {
 mod acl;
 mod apply;
 mod attrs;
-pub(crate) mod backup;
+pub mod backup;
 pub mod check;
 pub(crate) mod claim_snapshots;
 pub(crate) mod claims;
@@ -79,7 +79,7 @@ pub mod command;
 mod commit;
 pub(crate) mod containers;
 mod content;
-pub(crate) mod courtesy;
+pub mod courtesy;
 mod deferred_ops;
 mod early_drops;
 mod encryption;
@@ -97,7 +97,7 @@ mod incarnations;
 mod inodes;
 mod keys;
 mod level;
-pub(crate) mod locks;
+pub mod locks;
 mod machines;
 mod merge;
 mod mirrors;
@@ -109,8 +109,8 @@ mod protection;
 pub mod query;
 mod quota;
 mod receipts;
-pub(crate) mod records;
-pub(crate) mod recovery;
+pub mod records;
+pub mod recovery;
 mod relocate;
 mod rename;
 mod retention;
@@ -132,7 +132,7 @@ pub(crate) mod txn;
 mod usage;
 mod volumes;
 
-pub use crate::types::timing::REPLIES_KEPT;
 pub use apply::apply;
 pub(crate) use apply::apply_with_feed;
 pub use keys::SMALL;
+pub use okapifs_protocol::types::timing::REPLIES_KEPT;

@@ -11,9 +11,9 @@ use super::keys;
 use super::level;
 use super::records::{Monitor, MonitorState};
 use super::txn::{Txn, get, scan};
-use crate::monitor::store::StoreError;
-use crate::types::{MonitorId, Program};
-use crate::wire::peers::Profile;
+use crate::store::StoreError;
+use okapifs_protocol::types::{MonitorId, Program};
+use okapifs_protocol::wire::peers::Profile;
 
 /// Adds a monitor, identified by the name in its certificate. A monitor that was already accepted
 /// but has not started gets the same id, because its first reply was lost.

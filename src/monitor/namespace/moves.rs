@@ -26,10 +26,10 @@ use super::keys;
 use super::level::follows;
 use super::records::{DeadShard, Move, Server, Shard, Stripe};
 use super::txn::{Txn, exists, get};
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Epoch, ServerId, StripeId, StripeRecord};
-use crate::wire::shards::ShardId;
+use crate::migrations::Rule;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Epoch, ServerId, StripeId, StripeRecord};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// Begins these moves, skipping any that are not valid in the current state.
 pub(super) fn begin(txn: &mut Txn<'_>, at: At, moves: &[ShardMove]) -> Result<(), StoreError> {

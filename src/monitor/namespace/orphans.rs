@@ -19,8 +19,8 @@ use super::records::{Inode, Orphan};
 use super::shelving;
 use super::txn::{Txn, exists, get, take};
 use super::usage;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Errno, Ino, SessionId};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Errno, Ino, SessionId};
 
 /// An inode is freed immediately if it has at most this many extents and this many extended
 /// attributes.

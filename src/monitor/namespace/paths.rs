@@ -1,11 +1,11 @@
-//! Builds [paths](crate::wire::path) that a mount can decrypt.
+//! Builds [paths](okapifs_protocol::wire::path) that a mount can decrypt.
 
 use super::encryption::encryption;
 use super::keys;
 use super::txn::get;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Ino, Sealing, VolumeId, sealed};
-use crate::wire::path::Component;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Ino, Sealing, VolumeId, sealed};
+use okapifs_protocol::wire::path::Component;
 
 /// No system call accepts a path with more names.
 const DEPTH_MAX: usize = 2048;

@@ -23,13 +23,13 @@ use super::snapshot_view::Past;
 use super::thinning::DAY;
 use super::txn::{Txn, exists, get, scan};
 use super::{events, grants, keys, snapshots};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Ino, MonitorId, OpSeq, StorageClass, VolumeChanges, VolumeId};
-use crate::wire::admin::counted;
-use crate::wire::events::EventKind;
-use crate::wire::mutations::Op;
-use crate::wire::queries::SnapshotId;
-use crate::wire::retention::{self, Weakening};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Ino, MonitorId, OpSeq, StorageClass, VolumeChanges, VolumeId};
+use okapifs_protocol::wire::admin::counted;
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_protocol::wire::queries::SnapshotId;
+use okapifs_protocol::wire::retention::{self, Weakening};
 
 const DAY_S: u64 = DAY.cast_unsigned();
 /// A monitor's vote to lift protection counts for this many seconds.

@@ -24,9 +24,9 @@ use super::keys;
 use super::records::{Reservation, Volume};
 use super::txn::{Txn, get, take};
 use super::usage;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Errno, SessionId, VolumeId};
-use crate::wire::mutations::{Reply, Reserve};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Errno, SessionId, VolumeId};
+use okapifs_protocol::wire::mutations::{Reply, Reserve};
 
 /// A client gets at most 1/`AHEAD_PART` of the space that remains after its request as an advance.
 pub(super) const AHEAD_PART: u64 = 16;

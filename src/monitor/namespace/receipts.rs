@@ -8,8 +8,8 @@ use super::command::Outcome;
 use super::keys;
 use super::records::Receipt;
 use super::txn::{Txn, exists, get, take};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::Timestamp;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::Timestamp;
 
 /// A receipt is kept for at least this many seconds. Commands give up after a minute or two.
 const KEPT_S: u64 = 3600;

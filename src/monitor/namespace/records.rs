@@ -13,24 +13,24 @@ use smallvec::SmallVec;
 
 use super::command::Outcome;
 use super::courtesy::CourtesyTable;
-use crate::monitor::store::{Slice, StoreError};
-use crate::types::{
+use crate::store::{Slice, StoreError};
+use okapifs_protocol::types::{
     Attr, ClientPolicy, ClusterId, DataVersion, Epoch, Errno, Extent, FileKind, Gate, Incarnation,
     Ino, KeyHash, LockTable, MonitorId, OpSeq, Position, Sealing, ServerDuty, ServerId, SessionId,
     ShardIndex, SignedNotice, SlotSeq, StorageClass, StripeId, StripeRecord, TicketKey, Timestamp,
     TokenGrant, TokenUse, VolumeId, VolumePolicy, Weight,
 };
-use crate::wire::claims::{Hold, Stage, VolumeSize};
-use crate::wire::containers::Settings;
-use crate::wire::events::EventKind;
-use crate::wire::metadata::ClientInfo;
-use crate::wire::mirrors::Mirror;
-use crate::wire::mutations::Reply;
-use crate::wire::peers::Profile;
-use crate::wire::registry::Facts;
-use crate::wire::retention::Weakening;
-use crate::wire::servers::{Description, Drive, Register};
-use crate::wire::{decode, encode_behind};
+use okapifs_protocol::wire::claims::{Hold, Stage, VolumeSize};
+use okapifs_protocol::wire::containers::Settings;
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::metadata::ClientInfo;
+use okapifs_protocol::wire::mirrors::Mirror;
+use okapifs_protocol::wire::mutations::Reply;
+use okapifs_protocol::wire::peers::Profile;
+use okapifs_protocol::wire::registry::Facts;
+use okapifs_protocol::wire::retention::Weakening;
+use okapifs_protocol::wire::servers::{Description, Drive, Register};
+use okapifs_protocol::wire::{decode, encode_behind};
 
 /// The size of an inode record. Few records are longer.
 const TYPICAL_BYTES: usize = 256;
@@ -68,7 +68,7 @@ macro_rules! records {
         $(
             $(#[$doc])*
             #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-            pub(crate) struct $name { $($(#[$field_doc])* pub $field: $type,)* }
+            pub struct $name { $($(#[$field_doc])* pub $field: $type,)* }
 
             impl Record for $name {}
         )*
@@ -82,7 +82,7 @@ macro_rules! records {
 ///    └──────────────────────────────────────────────▲
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum MonitorState {
+pub enum MonitorState {
     /// It has an id, but has not started with it yet.
     Joining,
     /// It should be a member.
@@ -697,7 +697,7 @@ records! {
 
 /// The place of a state in the history of a cluster, which forks with each recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct Origin {
+pub struct Origin {
     /// The recovery whose monitors produced it; `None` for the cluster's first monitors.
     pub recovery: Option<u128>,
     /// Its last entry in their log.
@@ -708,7 +708,7 @@ pub(crate) struct Origin {
 
 /// The space that kept records take.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
-pub(crate) struct Size {
+pub struct Size {
     /// Bytes of files, on the servers.
     pub bytes: u64,
     /// Bytes of records, on the monitors. It is an estimate.
@@ -740,7 +740,7 @@ impl Sum for Size {
 
 /// Time that leaders have measured with their monotonic clocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct Timer {
+pub struct Timer {
     /// The action that started it.
     pub started: OpSeq,
     pub seconds: u64,
@@ -748,7 +748,7 @@ pub(crate) struct Timer {
 
 /// A change that a protected volume has postponed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct Pending {
+pub struct Pending {
     pub change: Weakening,
     /// The period of protection when it was requested, in seconds.
     pub wait_s: u64,
@@ -757,7 +757,7 @@ pub(crate) struct Pending {
 
 /// The progress of closing a session. It has no grants or locks left on inodes below these numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
-pub(crate) struct Closing {
+pub struct Closing {
     /// Exclusive grants.
     pub grants: Ino,
     pub locks: Ino,
@@ -765,7 +765,7 @@ pub(crate) struct Closing {
 
 /// Whether a stripe is alive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum StripeState {
+pub enum StripeState {
     /// Files refer to it.
     Live {
         /// The number of its `F` records.
@@ -808,7 +808,7 @@ impl Inode {
     }
 
     /// Returns true if it is a directory.
-    pub(crate) fn is_directory(&self) -> bool {
+    pub fn is_directory(&self) -> bool {
         self.kind == FileKind::Directory
     }
 

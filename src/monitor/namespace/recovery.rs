@@ -20,17 +20,17 @@ use super::records::{
 use super::trust::MemberKey;
 use super::txn::{Txn, exists, get, scan, take};
 use super::{events, incarnations, servers};
-use crate::crypto::{Certified, Identity, Role};
-use crate::monitor::store::{Batch, Read, StoreError, prefix_end};
-use crate::types::{
+use crate::store::{Batch, Read, StoreError, prefix_end};
+use okapifs_protocol::crypto::{Certified, Identity, Role};
+use okapifs_protocol::types::{
     ClientPolicy, Incarnation, MonitorId, OpSeq, ServerId, SignedNotice, StorageClass, TicketKey,
 };
-use crate::wire::events::EventKind;
-use crate::wire::peers::Profile;
-use crate::wire::recovery::{Following, Roster};
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::peers::Profile;
+use okapifs_protocol::wire::recovery::{Following, Roster};
 
 /// The key prefixes of a [`Roster`].
-pub(crate) const ROSTER: [&str; 8] = [
+pub const ROSTER: [&str; 8] = [
     Authority::TAG,
     Client::TAG,
     Master::TAG,
@@ -42,39 +42,39 @@ pub(crate) const ROSTER: [&str; 8] = [
 ];
 
 /// Everything that a recovery adds to the surviving state.
-pub(crate) struct Refounding<'a> {
-    pub(crate) signed: &'a SignedNotice,
-    pub(crate) origin: Origin,
-    pub(crate) accepted: OpSeq,
+pub struct Refounding<'a> {
+    pub signed: &'a SignedNotice,
+    pub origin: Origin,
+    pub accepted: OpSeq,
     /// The servers that the operator has named as lost.
-    pub(crate) lost: BTreeSet<ServerId>,
+    pub lost: BTreeSet<ServerId>,
     /// The servers that were not reached.
-    pub(crate) unsurveyed: BTreeSet<ServerId>,
+    pub unsurveyed: BTreeSet<ServerId>,
     /// `host:port` of all earlier monitors.
-    pub(crate) retired: Vec<String>,
+    pub retired: Vec<String>,
     /// The rosters of all states that were found.
-    pub(crate) rosters: Vec<&'a dyn Read>,
+    pub rosters: Vec<&'a dyn Read>,
     /// The authority's certificate, and its key sealed for the new monitor.
-    pub(crate) authority: (String, Vec<u8>),
-    pub(crate) monitor: (MemberKey, Profile),
+    pub authority: (String, Vec<u8>),
+    pub monitor: (MemberKey, Profile),
     /// The other members on the new monitor's machine.
-    pub(crate) neighbours: &'a [MemberKey],
-    pub(crate) new_ticket_key: fn() -> TicketKey,
+    pub neighbours: &'a [MemberKey],
+    pub new_ticket_key: fn() -> TicketKey,
 }
 
 /// Returns the recovery from which this state comes.
-pub(crate) fn recovery(read: &dyn Read) -> Result<Option<Recovery>, StoreError> {
+pub fn recovery(read: &dyn Read) -> Result<Option<Recovery>, StoreError> {
     get(read, &keys::recovery())
 }
 
-pub(crate) fn roster(read: &dyn Read) -> Result<Roster, StoreError> {
+pub fn roster(read: &dyn Read) -> Result<Roster, StoreError> {
     let pairs =
         ROSTER.iter().flat_map(|tag| read.scan(tag.as_bytes(), &prefix_end(tag.as_bytes())));
     pairs.map(|pair| pair.map(|(key, value)| (key.to_vec(), value.to_vec()))).collect()
 }
 
 /// Returns the incarnation from which a state takes its inode numbers.
-pub(crate) fn inode_incarnation(read: &dyn Read) -> Result<Incarnation, StoreError> {
+pub fn inode_incarnation(read: &dyn Read) -> Result<Incarnation, StoreError> {
     let next = get(read, &keys::next_id(IdKind::Inodes))?;
     Ok(OpSeq(next.map_or(0, |next| next.value)).incarnation())
 }
@@ -106,10 +106,7 @@ pub(crate) fn knows(
 
 /// Returns the changes that make `read` the first state of the new group, and the ID of its
 /// monitor.
-pub(crate) fn refound(
-    read: &dyn Read,
-    new: &Refounding<'_>,
-) -> Result<(Batch, MonitorId), StoreError> {
+pub fn refound(read: &dyn Read, new: &Refounding<'_>) -> Result<(Batch, MonitorId), StoreError> {
     let notice = &new.signed.notice;
     let mut changed = Txn::new(read);
     let (txn, at) = (&mut changed, At { op: notice.first_state(), time: notice.time });
@@ -315,8 +312,8 @@ fn without_fast(
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::monitor::store::memory::MemoryStore;
-    use crate::types::{ClusterId, KeyHash, Position, RecoveryNotice, Timestamp};
+    use crate::store::memory::MemoryStore;
+    use okapifs_protocol::types::{ClusterId, KeyHash, Position, RecoveryNotice, Timestamp};
 
     #[test]
     fn the_narrower_or_later_subtree_stands() {

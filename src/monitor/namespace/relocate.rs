@@ -23,10 +23,10 @@ use super::records::Piece;
 use super::servers::fast_shards;
 use super::stripes::{self, References};
 use super::txn::{Txn, get};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Errno, Extent, Ino, SessionId, StripeId, VolumeId, limits};
-use crate::wire::compaction::{Moved, Relocate};
-use crate::wire::mutations::Reply;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Errno, Extent, Ino, SessionId, StripeId, VolumeId, limits};
+use okapifs_protocol::wire::compaction::{Moved, Relocate};
+use okapifs_protocol::wire::mutations::Reply;
 
 /// Records that change in addition to those counted here: the reply and the action counter.
 const OTHERS: usize = 2;

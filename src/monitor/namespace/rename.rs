@@ -10,9 +10,9 @@ use super::keys;
 use super::records::Entry;
 use super::tree::{Pinners, check_empty, create, enter, leave, remove, rename_link};
 use super::txn::{Txn, exists};
-use crate::monitor::store::Read;
-use crate::types::{Attr, Errno, FileKind, Ino, VolumeId, limits};
-use crate::wire::mutations::{Rename, RenameMode, Reply, check_name};
+use crate::store::Read;
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, VolumeId, limits};
+use okapifs_protocol::wire::mutations::{Rename, RenameMode, Reply, check_name};
 
 /// Renames an entry. If that removes an inode's last name, the sessions in `pinners` pin it until
 /// they close it.

@@ -14,13 +14,13 @@ use super::records::{History, Protection, Snapshot};
 use super::snapshots::{self, name_of, named, standing};
 use super::txn::{Txn, exists, get, last, scan};
 use super::{keys, mirrors, protection, thinning};
-use crate::env::steady::Aging;
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Ino, OpSeq, VolumeId, limits};
-use crate::wire::mutations::Op;
-use crate::wire::queries::SnapshotId;
-use crate::wire::retention::{Weakening, time_left};
+use crate::migrations::Rule;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Ino, OpSeq, VolumeId, limits};
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_protocol::wire::queries::SnapshotId;
+use okapifs_protocol::wire::retention::{Weakening, time_left};
+use okapifs_runtime::steady::Aging;
 
 /// Maximum number of named snapshots per volume.
 const SNAPSHOTS_MAX: usize = 1_000;

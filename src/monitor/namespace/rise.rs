@@ -5,9 +5,9 @@ use super::level::{level, programs};
 use super::records::Counter;
 use super::txn::Txn;
 use super::{keys, subtrees};
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::StoreError;
-use crate::types::OpSeq;
+use crate::migrations::Rule;
+use crate::store::StoreError;
+use okapifs_protocol::types::OpSeq;
 
 /// Raises the level, if all members support it. The level never falls.
 pub(super) fn raise(txn: &mut Txn<'_>, op: OpSeq, to: u32) -> Result<Outcome, StoreError> {

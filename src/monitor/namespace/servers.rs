@@ -13,15 +13,15 @@ use super::recovery;
 use super::stripes;
 use super::trust;
 use super::txn::{Txn, exists, get, scan, take};
-use crate::crypto::Role;
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{
+use crate::migrations::Rule;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{
     Epoch, OpSeq, ServerChanges, ServerDuty, ServerId, StorageClass, StripeId, StripeRecord,
     TicketKey, Weight, limits,
 };
-use crate::wire::lending;
-use crate::wire::servers::{Description, Drive, Register};
+use okapifs_protocol::wire::lending;
+use okapifs_protocol::wire::servers::{Description, Drive, Register};
 
 /// The number of deletion orders that one command drops when a server is removed. Each may also
 /// remove a tombstone.

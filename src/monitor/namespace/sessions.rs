@@ -26,12 +26,12 @@ use super::records::{Counter, Evicted, Range, Session};
 use super::stripes;
 use super::subtrees;
 use super::txn::{Txn, get, scan, take};
-use crate::crypto::Role;
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::StoreError;
-use crate::types::{Errno, Ino, OpSeq, SessionId, StripeId, limits};
-use crate::wire::metadata::{ClientInfo, TakeOver};
-use crate::wire::mutations::Reply;
+use crate::migrations::Rule;
+use crate::store::StoreError;
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{Errno, Ino, OpSeq, SessionId, StripeId, limits};
+use okapifs_protocol::wire::metadata::{ClientInfo, TakeOver};
+use okapifs_protocol::wire::mutations::Reply;
 
 /// A command stops closing a session once it has changed this many records. Its last step may touch
 /// at most a few thousand more.

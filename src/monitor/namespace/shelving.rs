@@ -16,9 +16,9 @@ use super::level::follows;
 use super::records::{Inode, Record, Size};
 use super::txn::{Txn, scan};
 use super::usage;
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Read, StoreError, prefix_end};
-use crate::types::{DataVersion, Ino, OpSeq};
+use crate::migrations::Rule;
+use crate::store::{Read, StoreError, prefix_end};
+use okapifs_protocol::types::{DataVersion, Ino, OpSeq};
 
 /// The part of a file's life that snapshots show.
 pub(super) struct Life {

@@ -11,9 +11,9 @@ use super::keys::{self, Keyed};
 use super::merge::Merged;
 use super::records::{Entry, Inode, Piece, Record, Xattr};
 use super::txn::{parse, scan};
-use crate::monitor::store::{Pair, Pairs, Read, Slice, StoreError, prefix_end};
-use crate::types::{Ino, OpSeq, VolumeId};
-use crate::wire::queries::SnapshotId;
+use crate::store::{Pair, Pairs, Read, Slice, StoreError, prefix_end};
+use okapifs_protocol::types::{Ino, OpSeq, VolumeId};
+use okapifs_protocol::wire::queries::SnapshotId;
 
 /// The state as one snapshot shows it.
 pub struct Past<'a> {

@@ -9,10 +9,10 @@ use super::inodes::At;
 use super::keys;
 use super::records::Snapshot;
 use super::txn::{Txn, get, last, scan};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{OpSeq, Timestamp, VolumeId};
-use crate::wire::mirrors::TEMPORARY;
-use crate::wire::queries::SnapshotId;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{OpSeq, Timestamp, VolumeId};
+use okapifs_protocol::wire::mirrors::TEMPORARY;
+use okapifs_protocol::wire::queries::SnapshotId;
 
 impl Snapshot {
     /// Returns true if it belongs to the history.

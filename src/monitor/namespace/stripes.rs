@@ -21,11 +21,11 @@ use super::moves;
 use super::records::{DeadShard, Range, Reference, Shard, Stripe, StripeState};
 use super::txn::{Txn, get, scan};
 use super::usage;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{
     Extent, Ino, ServerId, SessionId, ShardIndex, StripeId, StripeRecord, VolumeId, limits,
 };
-use crate::wire::shards::ShardId;
+use okapifs_protocol::wire::shards::ShardId;
 
 /// The stripe references that an operation adds and removes.
 #[derive(Default, Debug)]

@@ -11,10 +11,10 @@ use super::inodes::entry;
 use super::records::{Session, SessionSubtree};
 use super::txn::{Txn, exists, get, take};
 use super::{keys, level, query};
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{FileKind, Ino, SessionId, VolumeId};
-use crate::wire::metadata::NONCE_MOUNT_BITS;
+use crate::migrations::Rule;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{FileKind, Ino, SessionId, VolumeId};
+use okapifs_protocol::wire::metadata::NONCE_MOUNT_BITS;
 
 /// A directory, and the path that leads to it.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -11,8 +11,8 @@ use super::records::{Inode, Old, Snapshot};
 use super::stripes::References;
 use super::txn::{Txn, get, parse, scan};
 use super::{gates, holdings, orphans, usage};
-use crate::monitor::store::{Read, Slice, StoreError};
-use crate::types::{OpSeq, StripeId, VolumeId};
+use crate::store::{Read, Slice, StoreError};
+use okapifs_protocol::types::{OpSeq, StripeId, VolumeId};
 
 /// Maximum number of records that one step of a sweep examines.
 const LOOK: usize = 512;

@@ -9,7 +9,7 @@
 //! So a file that was untouched for months before its removal can be restored for as long as a file
 //! that was created that day.
 
-use crate::env::steady::Aging;
+use okapifs_runtime::steady::Aging;
 
 /// All snapshots are kept for this many seconds.
 const ALL: i64 = 600;
@@ -59,7 +59,7 @@ fn in_order(made: &[i64], clock: Aging) -> Vec<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Timestamp;
+    use okapifs_protocol::types::Timestamp;
 
     fn superfluous(made: &[i64], now: i64, days: u32) -> Vec<usize> {
         super::superfluous(made, Aging::settled(now), days)

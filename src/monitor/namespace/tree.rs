@@ -20,9 +20,11 @@ use super::records::{Entry, Grant, Inode, LinkName};
 use super::sessions;
 use super::txn::{Txn, take};
 use super::usage;
-use crate::monitor::migrations::Rule;
-use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp, VolumeId, limits, sealed};
-use crate::wire::mutations::{Create, Removed, Reply, TmpFile, check_name};
+use crate::migrations::Rule;
+use okapifs_protocol::types::{
+    Attr, Errno, FileKind, Ino, SessionId, Timestamp, VolumeId, limits, sealed,
+};
+use okapifs_protocol::wire::mutations::{Create, Removed, Reply, TmpFile, check_name};
 
 /// Creates an inode and its directory entry.
 pub(super) fn create(

@@ -18,9 +18,9 @@ use ahash::HashMap;
 use super::keys::{Fields, Key, Keyed, Span};
 use super::merge::Merged;
 use super::records::Record;
-use crate::monitor::store::{Batch, Pair, Pairs, Read, Slice, StoreError};
-use crate::types::OpSeq;
-use crate::wire::feed::Change;
+use crate::store::{Batch, Pair, Pairs, Read, Slice, StoreError};
+use okapifs_protocol::types::OpSeq;
+use okapifs_protocol::wire::feed::Change;
 
 /// A state with a cache of the reads from it.
 pub(super) struct Remembered<'a> {
@@ -67,7 +67,7 @@ impl Read for Remembered<'_> {
 pub(crate) type Described = Option<Vec<(OpSeq, Change)>>;
 
 /// A state with uncommitted changes.
-pub(crate) struct Txn<'a> {
+pub struct Txn<'a> {
     base: &'a dyn Read,
     changes: Batch,
     pub(super) feed: Described,
@@ -115,7 +115,7 @@ impl<'a> Txn<'a> {
     }
 
     /// Returns the changes.
-    pub(crate) fn into_changes(self) -> Batch {
+    pub fn into_changes(self) -> Batch {
         self.changes
     }
 
@@ -218,7 +218,7 @@ impl Read for Txn<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::monitor::store::{Store, memory::MemoryStore};
+    use crate::store::{Store, memory::MemoryStore};
 
     fn numbers(pairs: impl Iterator<Item = Result<Pair, StoreError>>) -> Vec<u8> {
         pairs.map(|pair| pair.unwrap().0[0]).collect()

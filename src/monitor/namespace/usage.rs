@@ -6,8 +6,8 @@
 use super::keys;
 use super::records::Usage;
 use super::txn::{Txn, exists, get};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::VolumeId;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::VolumeId;
 
 /// Returns a volume's usage.
 pub(super) fn of(read: &dyn Read, volume: VolumeId) -> Result<Usage, StoreError> {

@@ -15,9 +15,11 @@ use super::protection;
 use super::records::{History, Server, Volume};
 use super::txn::{Txn, get, scan};
 use super::usage;
-use crate::monitor::store::StoreError;
-use crate::types::{Ino, Sealing, StorageClass, Timestamp, VolumeChanges, VolumeId, VolumePolicy};
-use crate::wire::retention::Weakening;
+use crate::store::StoreError;
+use okapifs_protocol::types::{
+    Ino, Sealing, StorageClass, Timestamp, VolumeChanges, VolumeId, VolumePolicy,
+};
+use okapifs_protocol::wire::retention::Weakening;
 
 /// Turns an empty directory into a volume. It inherits the policy (except quotas), history and
 /// encryption of the enclosing volume, with `changes` applied.

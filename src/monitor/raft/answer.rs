@@ -3,8 +3,8 @@
 use openraft::raft::{AppendEntriesRequest, AppendError, VoteRequest};
 
 use super::{Raft, types};
-use crate::types::{MonitorId, Position};
-use crate::wire::peers::{Answer, Appended, Ask, Entry};
+use okapifs_protocol::types::{MonitorId, Position};
+use okapifs_protocol::wire::peers::{Answer, Appended, Ask, Entry};
 
 impl Raft {
     /// Handles a request from another member. The caller has verified the sender's identity, and

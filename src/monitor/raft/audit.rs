@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-pub(crate) use super::log::find_entry;
+pub use super::log::find_entry;
 use super::state;
-use crate::monitor::store::{Read, StoreError};
+use crate::store::{Read, StoreError};
 
 /// Returns the sets of voters of which a majority must have a state's last applied entry.
-pub(crate) fn required_voters(read: &dyn Read) -> Result<Vec<BTreeSet<u64>>, StoreError> {
+pub fn required_voters(read: &dyn Read) -> Result<Vec<BTreeSet<u64>>, StoreError> {
     let (applied, members) = state::applied_state(read)?;
     let mut sets = members.get_joint_config().clone();
     // Once a joint membership is committed, the new voters may commit later entries alone.

@@ -20,10 +20,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::{ProposeError, Raft};
-use crate::env::task;
-use crate::monitor::namespace::command::{Action, Command, Outcome};
-use crate::types::Timestamp;
-use crate::wire;
+use crate::namespace::command::{Action, Command, Outcome};
+use okapifs_protocol::types::Timestamp;
+use okapifs_protocol::wire;
+use okapifs_runtime::task;
 
 /// The maximum number of actions in an entry.
 pub(crate) const ACTIONS_MAX: usize = 512;

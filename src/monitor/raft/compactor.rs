@@ -12,7 +12,7 @@ use super::log::Log;
 use super::snapshot::Transfers;
 use super::types::{LogId, TypeConfig};
 use super::{Core, Raft};
-use crate::env::knob;
+use okapifs_runtime::knob;
 
 /// The state is persisted when the log has grown by this many bytes.
 const PERSIST_BYTES: u64 = 32 << 20;

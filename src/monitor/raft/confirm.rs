@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::types::{LogId, Watched};
 use super::{ANSWER_MS, Core, Metrics, ProposeError, not_leader, stopped_proposal, why_stopped};
-use crate::env::task;
+use okapifs_runtime::task;
 
 /// The term in which this member leads.
 type Answer = Result<u64, ProposeError>;

@@ -29,8 +29,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::patience::{Patience, Progress};
-use crate::env::random::Random;
-use crate::types::{DiskRoom, Position};
+use okapifs_protocol::types::{DiskRoom, Position};
+use okapifs_runtime::random::Random;
 
 /// The intervals and timeouts of heartbeats and elections.
 #[derive(Clone, Copy, Debug)]
@@ -334,8 +334,8 @@ impl Elections {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::ms;
-    use crate::env::sim::SeededRandom;
+    use okapifs_runtime::fixtures::ms;
+    use okapifs_runtime::sim::SeededRandom;
 
     fn at(index: u64) -> Option<Position> {
         Some(Position { term: 1, index })

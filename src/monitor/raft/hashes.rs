@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::elections::View;
-use crate::monitor::store::Batch;
-use crate::wire::peers::StateHash;
+use crate::store::Batch;
+use okapifs_protocol::wire::peers::StateHash;
 
 /// How many entries' hashes are kept.
 const HASHES_KEPT: usize = 1 << 14;

@@ -28,10 +28,10 @@ use super::storage::LogStorage;
 use super::transport::Transport;
 use super::types;
 use super::{Core, Metrics, RaftStatus};
-use crate::env::random::SystemRandom;
-use crate::env::task::{self, JoinSet};
-use crate::types::{DiskRoom, MonitorId, Position};
-use crate::wire::peers::{Answer, Ask, Heartbeat, NOBODY, StateHash, Vote};
+use okapifs_protocol::types::{DiskRoom, MonitorId, Position};
+use okapifs_protocol::wire::peers::{Answer, Ask, Heartbeat, NOBODY, StateHash, Vote};
+use okapifs_runtime::random::SystemRandom;
+use okapifs_runtime::task::{self, JoinSet};
 
 /// A Raft core that has not responded for this long is considered hung.
 const CORE_TIMEOUT: Duration = Duration::from_secs(3);

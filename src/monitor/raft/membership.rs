@@ -15,8 +15,8 @@ use openraft::errors::{ClientWriteError, RaftError as CoreError};
 use super::Raft;
 use super::heartbeats::Heard;
 use super::types::Peer;
-use crate::env::sometimes;
-use crate::types::{DiskRoom, MonitorId};
+use okapifs_protocol::types::{DiskRoom, MonitorId};
+use okapifs_runtime::sometimes;
 
 /// How long to wait for a membership change before the caller reassesses it.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);

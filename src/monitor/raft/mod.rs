@@ -20,14 +20,14 @@
 //!
 //! The members' states are compared continuously (`hashes`). openraft is private to this module: no
 //! other module names its types, and the disk and wire formats are our own (`types`, `log`,
-//! [`peers`](crate::wire::peers)).
+//! [`peers`](okapifs_protocol::wire::peers)).
 //!
 //! The caller supplies the [`Transport`] that connects the members, and [`Raft::answer`] handles
 //! their messages.
 
 mod answer;
-#[cfg(test)]
-pub(crate) mod audit;
+#[cfg(any(test, feature = "testing"))]
+pub mod audit;
 pub(crate) mod batch;
 mod compactor;
 mod confirm;
@@ -40,7 +40,7 @@ mod lag;
 mod log;
 mod membership;
 mod network;
-pub(crate) mod offline;
+pub mod offline;
 mod patience;
 mod probe;
 mod room;
@@ -91,21 +91,22 @@ use log::{Log, LogConfig};
 pub(crate) use membership::Group;
 use network::Network;
 pub(crate) use room::Gauge;
+pub(crate) use snapshot::remove_spool;
+pub use snapshot::spooled_bytes;
 use snapshot::{Receiver, Transfers};
-pub(crate) use snapshot::{remove_spool, spooled_bytes};
 use state::StateMachine;
-pub(crate) use state::certain_voters;
+pub use state::certain_voters;
 pub(crate) use status::RaftStatus;
 use storage::LogStorage;
 use support::Support;
 pub(crate) use transport::{Transport, Unreached};
 use types::{LogId, Peer, Proposal, TypeConfig, Watched};
 
-use crate::env::worker::Thread;
-use crate::env::{sometimes, task};
-use crate::monitor::namespace::command::{Applied, Command, Outcome};
-use crate::monitor::store::{Read, Store, StoreError};
-use crate::types::MonitorId;
+use crate::namespace::command::{Applied, Command, Outcome};
+use crate::store::{Read, Store, StoreError};
+use okapifs_protocol::types::MonitorId;
+use okapifs_runtime::worker::Thread;
+use okapifs_runtime::{sometimes, task};
 
 type Core = openraft::Raft<TypeConfig, StateMachine>;
 type Metrics = RaftMetrics<TypeConfig>;
@@ -161,7 +162,7 @@ struct Tuning {
 
 /// Raft could not be started.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RaftError {
+pub enum RaftError {
     #[error(transparent)]
     Log(#[from] LogError),
     #[error(transparent)]
@@ -191,7 +192,7 @@ pub(crate) enum RaftError {
 
 /// A command was not proposed, or its outcome is unknown.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum ProposeError {
+pub enum ProposeError {
     /// Another monitor leads, or none does. A command that was in flight when the leadership ended
     /// may still be applied.
     #[error("this monitor is not the leader")]
@@ -209,7 +210,7 @@ pub(crate) enum ProposeError {
 
 /// A running member. Cheap to clone; it runs until [`Raft::shutdown`].
 #[derive(Clone)]
-pub(crate) struct Raft {
+pub struct Raft {
     inner: Arc<Inner>,
 }
 
@@ -338,7 +339,7 @@ impl Raft {
     /// # Errors
     ///
     /// When the directory cannot be read. The log may then still exist.
-    pub(crate) fn has_log(dir: &Path) -> Result<bool, RaftError> {
+    pub fn has_log(dir: &Path) -> Result<bool, RaftError> {
         Ok(log::exists(dir)?)
     }
 

@@ -30,9 +30,9 @@ use super::patience::PATIENCE_MAX;
 use super::snapshot::{self, StateImage, Transfers};
 use super::transport::{Transport, Unreached};
 use super::types::{self, CoreVote, LogId, Peer, Snapshot, TypeConfig};
-use crate::env::sometimes;
-use crate::types::MonitorId;
-use crate::wire::peers::{Answer, Appended, Ask};
+use okapifs_protocol::types::MonitorId;
+use okapifs_protocol::wire::peers::{Answer, Appended, Ask};
+use okapifs_runtime::sometimes;
 
 type RpcError = RPCError<TypeConfig>;
 type Append = AppendEntriesRequest<TypeConfig>;

@@ -10,10 +10,10 @@ use openraft::Membership;
 use super::log::{self, Log, LogConfig, Vote};
 use super::types::{self, Peer};
 use super::{Gauge, Raft, RaftError, state};
-use crate::monitor::namespace;
-use crate::monitor::namespace::txn::Txn;
-use crate::monitor::store::{Read, Store, StoreError};
-use crate::types::{MonitorId, Position};
+use crate::namespace;
+use crate::namespace::txn::Txn;
+use crate::store::{Read, Store, StoreError};
+use okapifs_protocol::types::{MonitorId, Position};
 
 /// How many bytes of entries are read at a time.
 const PORTION_BYTES: usize = 4 << 20;
@@ -23,7 +23,7 @@ const PORTION_BYTES: usize = 4 << 20;
 const TERM_STEP: u64 = 1000;
 
 /// Returns the last entry that a state has applied.
-pub(crate) fn applied(read: &dyn Read) -> Result<Position, StoreError> {
+pub fn applied(read: &dyn Read) -> Result<Position, StoreError> {
     let (applied, _) = state::applied_state(read)?;
     Ok(applied.map_or(Position { term: 0, index: 0 }, types::position))
 }
@@ -41,7 +41,7 @@ impl Raft {
 /// A store is persisted only now and then, so the log may have a minute of changes that it lacks.
 /// Entries that are not known to be committed count too, because a leader may have acknowledged
 /// them.
-pub(crate) fn replay<'a>(dir: &Path, store: &'a dyn Read) -> Result<Txn<'a>, RaftError> {
+pub fn replay<'a>(dir: &Path, store: &'a dyn Read) -> Result<Txn<'a>, RaftError> {
     let log = Log::open(dir, LogConfig::default(), Arc::new(Gauge::of(dir)))?;
     let replayed = replay_from(&log, store);
     log.close();
@@ -71,7 +71,7 @@ fn replay_from<'a>(log: &Log, store: &'a dyn Read) -> Result<Txn<'a>, RaftError>
 /// Makes a monitor the only member of a new group, with the state in `store`, which comes from the
 /// entry `last`. The new log in `dir` does not reach back to the beginning, so every later member
 /// is sent the whole state.
-pub(crate) fn found(
+pub fn found(
     dir: &Path,
     store: &dyn Store,
     (id, address): (MonitorId, &str),

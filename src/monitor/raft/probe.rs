@@ -10,9 +10,9 @@ use std::time::Duration;
 use super::flushes::Flushes;
 use super::log::Log;
 use super::room::Gauge;
-use crate::env::disk::is_shortage;
-use crate::env::task;
-use crate::types::DiskRoom;
+use okapifs_protocol::types::DiskRoom;
+use okapifs_runtime::disk::is_shortage;
+use okapifs_runtime::task;
 
 const INTERVAL: Duration = Duration::from_secs(30);
 

@@ -18,9 +18,9 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
-use crate::env::disk::DiskSpace;
-use crate::env::system::disk;
-use crate::types::DiskRoom;
+use okapifs_protocol::types::DiskRoom;
+use okapifs_runtime::disk::DiskSpace;
+use okapifs_runtime::system::disk;
 
 /// The log leaves the reserve divided by this number unused, so that the store can still write the
 /// changes that it has already accepted.

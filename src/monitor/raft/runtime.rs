@@ -9,7 +9,7 @@ use openraft_rt_tokio::{
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{self, Sleep, Timeout};
 
-use crate::env::task;
+use okapifs_runtime::task;
 
 #[derive(Debug)]
 pub(super) struct Runtime(TokioRuntime);

@@ -31,13 +31,13 @@ use super::snapshot::StateImage;
 use super::types::{
     self, Entry, LogId, Meta, Peer, Snapshot, StoredMembers, StoredMembership, TypeConfig,
 };
-use crate::env::worker::{self, Event, Next, Queue, Thread};
-use crate::env::{sometimes, task};
-use crate::monitor::namespace::command::{Command, Outcome};
-use crate::monitor::store::{Batch, Read, Slice, Store, StoreError};
-use crate::types::{MonitorId, Position};
-use crate::wire;
-use crate::wire::peers::StateHash;
+use crate::namespace::command::{Command, Outcome};
+use crate::store::{Batch, Read, Slice, Store, StoreError};
+use okapifs_protocol::types::{MonitorId, Position};
+use okapifs_protocol::wire;
+use okapifs_protocol::wire::peers::StateHash;
+use okapifs_runtime::worker::{self, Event, Next, Queue, Thread};
+use okapifs_runtime::{sometimes, task};
 
 /// The last applied entry.
 const APPLIED: &[u8] = b"meta/raft/applied";
@@ -66,7 +66,7 @@ pub(super) fn applied_state(read: &dyn Read) -> Result<AppliedState, StoreError>
 /// # Errors
 ///
 /// When the state cannot be read.
-pub(crate) fn certain_voters(read: &dyn Read) -> Result<BTreeSet<MonitorId>, StoreError> {
+pub fn certain_voters(read: &dyn Read) -> Result<BTreeSet<MonitorId>, StoreError> {
     let (_, members) = applied_state(read)?;
     let sets = members.membership().get_joint_config().iter();
     let certain = sets.cloned().reduce(|some, more| &some & &more);
@@ -332,7 +332,7 @@ mod tests {
     use openraft::Membership;
 
     use super::*;
-    use crate::monitor::store::memory::MemoryStore;
+    use crate::store::memory::MemoryStore;
 
     #[test]
     fn while_voters_change_only_those_of_both_sets_are_certain() {

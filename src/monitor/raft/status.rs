@@ -12,8 +12,8 @@ use tokio::time::MissedTickBehavior;
 use super::Core;
 use super::transport::Transport;
 use super::types::TypeConfig;
-use crate::env::task;
-use crate::types::{MonitorId, MonitorRole};
+use okapifs_protocol::types::{MonitorId, MonitorRole};
+use okapifs_runtime::task;
 
 /// How often the leader's address is looked up again, because it can change without an election.
 const ADDRESS_INTERVAL: Duration = Duration::from_millis(250);

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::flushes::Flushes;
 use super::log::{Done, Log, LogError, Record, Vote};
 use super::types::{self, CoreVote, Entry, LogId, TypeConfig};
-use crate::env::task;
+use okapifs_runtime::task;
 
 /// The maximum size of the entries in one message to a follower, in bytes. A single entry may
 /// exceed it.

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::elections::View;
 use super::{ANSWER_MS, Raft};
-use crate::wire::peers::{Answer, Ask};
+use okapifs_protocol::wire::peers::{Answer, Ask};
 
 /// The times at which this member last supported a leader.
 pub(super) struct Support {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use crate::types::MonitorId;
-use crate::wire::peers::{Answer, Ask};
+use okapifs_protocol::types::MonitorId;
+use okapifs_protocol::wire::peers::{Answer, Ask};
 
 /// No answer came: the other member cannot be reached, or is too slow. The text says why.
 #[derive(Clone, Debug, thiserror::Error)]

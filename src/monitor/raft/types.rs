@@ -21,9 +21,9 @@ use openraft::{EntryPayload, Membership};
 use super::log::{Position, Record};
 use super::runtime::Runtime;
 use super::snapshot::StateImage;
-use crate::monitor::namespace::command::{Command, Outcome};
-use crate::wire::peers::{self, Vote};
-use crate::wire::{self, DecodeError};
+use crate::namespace::command::{Command, Outcome};
+use okapifs_protocol::wire::peers::{self, Vote};
+use okapifs_protocol::wire::{self, DecodeError};
 
 openraft::declare_raft_types!(
     /// The types with which OkapiFS instantiates openraft.

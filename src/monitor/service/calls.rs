@@ -10,11 +10,11 @@ use bytes::Bytes;
 
 use super::monitor::Monitor;
 use super::origin::{Origin, OriginId, of_cluster};
-use crate::crypto::Role;
-use crate::env::system::rpc::{Answer, Caller, Guest, Service};
-use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::peers::{self, Forward};
-use crate::wire::{decode, encode};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
+use okapifs_protocol::wire::peers::{self, Forward};
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::net::rpc::{Answer, Caller, Guest, Service};
 
 impl Service for Monitor {
     fn opened(&self, caller: &Arc<Caller>) {

@@ -4,17 +4,17 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::crypto::Credentials;
-use crate::crypto::seal::SealError;
-use crate::env::system::lock::LockError;
-use crate::env::system::rpc::{BindError, ConnectError};
-use crate::monitor::raft::{ProposeError, RaftError};
-use crate::monitor::store::StoreError;
-use crate::types::level::PREVIOUS_RELEASE;
-use crate::types::{ClusterId, Incarnation, Levels, MonitorId, OpSeq, Width};
+use crate::raft::{ProposeError, RaftError};
+use crate::store::StoreError;
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::crypto::seal::SealError;
+use okapifs_protocol::types::level::PREVIOUS_RELEASE;
+use okapifs_protocol::types::{ClusterId, Incarnation, Levels, MonitorId, OpSeq, Width};
+use okapifs_runtime::net::rpc::{BindError, ConnectError};
+use okapifs_runtime::system::lock::LockError;
 
 /// A monitor's start-up configuration.
-pub(crate) struct Config {
+pub struct Config {
     /// Its data directory.
     pub dir: PathBuf,
     /// `host:port` to listen on; port 0 takes a free one.
@@ -47,7 +47,7 @@ pub(crate) struct Config {
 
 /// The settings of a new cluster.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bootstrap {
+pub struct Bootstrap {
     /// The cluster's ID.
     pub cluster: ClusterId,
     pub incarnation: Incarnation,
@@ -60,7 +60,7 @@ pub(crate) struct Bootstrap {
 /// An event that a monitor must never forget. It is saved in the monitor's configuration as soon as
 /// it happens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Milestone {
+pub enum Milestone {
     /// The monitor has become a member with this ID.
     Member(MonitorId),
     /// The new cluster exists, and must never be founded again.
@@ -72,7 +72,7 @@ pub(crate) type Remember = Box<dyn Fn(Milestone) -> io::Result<()> + Send + Sync
 
 /// Why a monitor could not start, or had to stop.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RunError {
+pub enum RunError {
     /// Another process has locked the directory.
     #[error(transparent)]
     Lock(#[from] LockError),

@@ -14,10 +14,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::group::peers::Peers;
-use crate::crypto::Role;
-use crate::env::system::rpc::Caller;
-use crate::wire::encode;
-use crate::wire::metadata::Notice;
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::wire::encode;
+use okapifs_protocol::wire::metadata::Notice;
+use okapifs_runtime::net::rpc::Caller;
 
 /// How often the cluster's level is checked.
 const LEVEL_INTERVAL: Duration = Duration::from_secs(1);

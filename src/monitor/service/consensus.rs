@@ -4,9 +4,9 @@ use std::time::Instant;
 
 use tokio::sync::watch;
 
-use crate::monitor::metrics;
-use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::raft::{self, Batcher, ProposeError, Raft, RaftStatus};
+use crate::metrics;
+use crate::namespace::command::{Action, Outcome};
+use crate::raft::{self, Batcher, ProposeError, Raft, RaftStatus};
 
 /// This monitor's handle on the replicated log.
 pub(crate) struct Consensus {

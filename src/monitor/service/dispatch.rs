@@ -9,14 +9,14 @@ use parking_lot::Mutex;
 
 use super::group::peers::Peers;
 use super::monitor::Monitor;
-use crate::crypto::{Certified, Identity, Role};
-use crate::env::system::rpc::{Answer, Caller, Guest, Service};
-use crate::monitor::namespace::query;
-use crate::monitor::store::StoreError;
-use crate::types::Levels;
-use crate::wire::metadata::{self, Refusal};
-use crate::wire::peers::{Request, Response};
-use crate::wire::{decode, encode, recovery};
+use crate::namespace::query;
+use crate::store::StoreError;
+use okapifs_protocol::crypto::{Certified, Identity, Role};
+use okapifs_protocol::types::Levels;
+use okapifs_protocol::wire::metadata::{self, Refusal};
+use okapifs_protocol::wire::peers::{Request, Response};
+use okapifs_protocol::wire::{decode, encode, recovery};
+use okapifs_runtime::net::rpc::{Answer, Caller, Guest, Service};
 
 const STRANGER: &str = "this member joined after the state that `okapifs recover` has restored, so the cluster does not know it: move its directory away, and join again with a token from `okapifs token new`";
 

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::crypto::{self, Authority, AuthorityError, Credentials, Identity};
-use crate::env::system::credentials::{self, LoadError};
-use crate::monitor::namespace::query;
-use crate::monitor::store::{Read, Store, StoreError};
+use crate::namespace::query;
+use crate::store::{Read, Store, StoreError};
+use okapifs_protocol::crypto::{self, Authority, AuthorityError, Credentials, Identity};
+use okapifs_runtime::net::credentials::{self, LoadError};
 
 /// How often a monitor checks whether its own certificate is due for renewal. It polls because the
 /// clock may be changed at any time.

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::env::clock::Clock;
-use crate::monitor::feed::Recording;
-use crate::monitor::namespace;
-use crate::monitor::namespace::command::{Action, Applied, Command};
-use crate::monitor::raft::Machine;
-use crate::monitor::store::{Read, StoreError};
+use crate::feed::Recording;
+use crate::namespace;
+use crate::namespace::command::{Action, Applied, Command};
+use crate::raft::Machine;
+use crate::store::{Read, StoreError};
+use okapifs_runtime::clock::Clock;
 
 pub(crate) struct TimedMachine {
     clock: Arc<dyn Clock>,

@@ -10,13 +10,13 @@ use super::group::links::Links;
 use super::issuer::Issuer;
 use super::machine::TimedMachine;
 use super::vault::Vault;
-use crate::crypto::Credentials;
-use crate::env::steady::Steadiness;
-use crate::monitor::counted::CountedStore;
-use crate::types::{ClusterId, MonitorId};
+use crate::counted::CountedStore;
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::{ClusterId, MonitorId};
+use okapifs_runtime::steady::Steadiness;
 
 /// This monitor's identity, settings and shared components.
-pub(crate) struct Member {
+pub struct Member {
     pub(crate) id: MonitorId,
     pub(crate) cluster: ClusterId,
     pub(crate) credentials: Credentials,
@@ -24,7 +24,7 @@ pub(crate) struct Member {
     pub(crate) issuer: Arc<Issuer>,
     pub(crate) vault: Arc<Vault>,
     /// Its store, with the counts of the shards on each server.
-    pub(crate) counted: Arc<CountedStore>,
+    pub counted: Arc<CountedStore>,
     pub(crate) machine: Arc<TimedMachine>,
     /// How long a monitor may be missing before it is replaced.
     pub(crate) replace_after: Option<Duration>,

@@ -40,12 +40,12 @@ mod run;
 mod tests;
 mod vault;
 
-pub(crate) use self::config::{Bootstrap, Config, Milestone, RunError};
-pub(crate) use self::run::run;
-#[cfg(test)]
-pub(crate) use self::run::run_with;
-use crate::monitor::store::StoreError;
-use crate::wire::metadata::Refusal;
+pub use self::config::{Bootstrap, Config, Milestone, RunError};
+pub use self::run::run;
+#[cfg(any(test, feature = "testing"))]
+pub use self::run::run_with;
+use crate::store::StoreError;
+use okapifs_protocol::wire::metadata::Refusal;
 
 /// A monitor that cannot read its store cannot answer; another one may.
 impl From<StoreError> for Refusal {

@@ -22,16 +22,16 @@ use super::group::forward::Forwarding;
 use super::leader::{Leadership, background};
 use super::member::Member;
 use super::origin::Relays;
-use crate::crypto::Credentials;
-use crate::env::clock::Clock;
-use crate::env::sometimes;
-use crate::env::task::JoinSet;
-use crate::monitor::backup::Recorder;
-use crate::monitor::metrics;
-use crate::monitor::namespace::command::{Action, Command, Outcome};
-use crate::monitor::namespace::query;
-use crate::monitor::raft::{Proof, RaftStatus};
-use crate::types::{Incarnation, Levels};
+use crate::backup::Recorder;
+use crate::metrics;
+use crate::namespace::command::{Action, Command, Outcome};
+use crate::namespace::query;
+use crate::raft::{Proof, RaftStatus};
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::{Incarnation, Levels};
+use okapifs_runtime::clock::Clock;
+use okapifs_runtime::sometimes;
+use okapifs_runtime::task::JoinSet;
 
 /// How long a newly elected leader waits before it retries confirming its majority and reading its
 /// store.
@@ -39,8 +39,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a call waits for a leadership that has just begun.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) struct Monitor {
-    pub(crate) member: Arc<Member>,
+pub struct Monitor {
+    pub member: Arc<Member>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) consensus: Arc<Consensus>,

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::crypto::Identity;
-use crate::env::system::rpc::Caller;
-use crate::wire::encode;
-use crate::wire::peers::{Forward, Notice};
+use okapifs_protocol::crypto::Identity;
+use okapifs_protocol::wire::encode;
+use okapifs_protocol::wire::peers::{Forward, Notice};
+use okapifs_runtime::net::rpc::Caller;
 
 /// How many ended origins are remembered for each monitor. A call races with the end of its
 /// connection for only microseconds, in which far fewer connections end.
@@ -65,7 +65,7 @@ impl Origin {
         }
     }
 
-    /// Sends an encoded [`crate::wire::metadata::Notice`] to the caller, unless it has
+    /// Sends an encoded [`okapifs_protocol::wire::metadata::Notice`] to the caller, unless it has
     /// disconnected.
     pub(crate) fn notify(&self, notice: Vec<u8>) {
         match self {

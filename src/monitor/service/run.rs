@@ -23,21 +23,21 @@ use super::issuer::Issuer;
 use super::machine::TimedMachine;
 use super::member::Member;
 use super::monitor::{self, Monitor};
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::random::{Random, SystemRandom};
-use crate::env::system::lock::DirLock;
-use crate::env::system::raise_descriptor_limit;
-use crate::env::system::renewal::Renewal;
-use crate::env::system::rpc::Listener;
-use crate::env::task::{self, JoinSet};
-use crate::monitor::backup::Recorder;
-use crate::monitor::counted::CountedStore;
-use crate::monitor::namespace::{self, query};
-use crate::monitor::raft::batch::Batcher;
-use crate::monitor::raft::{self, Gauge, Raft, RaftConfig};
-use crate::monitor::store::disk::DiskStore;
-use crate::monitor::store::{Store, StoreError};
-use crate::types::{DiskRoom, MonitorId, Program};
+use crate::backup::Recorder;
+use crate::counted::CountedStore;
+use crate::namespace::{self, query};
+use crate::raft::batch::Batcher;
+use crate::raft::{self, Gauge, Raft, RaftConfig};
+use crate::store::disk::DiskStore;
+use crate::store::{Store, StoreError};
+use okapifs_protocol::types::{DiskRoom, MonitorId, Program};
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_runtime::net::renewal::Renewal;
+use okapifs_runtime::net::rpc::Listener;
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::system::lock::DirLock;
+use okapifs_runtime::system::raise_descriptor_limit;
+use okapifs_runtime::task::{self, JoinSet};
 
 /// How long a starting monitor waits for a leader before it serves callers anyway.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,7 +45,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const ROOM_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs a monitor until `shutdown` turns true. Calls `ready` with its address once it is serving.
-pub(crate) async fn run(
+pub async fn run(
     config: Config,
     ready: impl FnOnce(SocketAddr) + Send,
     shutdown: watch::Receiver<bool>,
@@ -57,7 +57,7 @@ pub(crate) async fn run(
 
 /// Like [`run`], with the store that `open_store` returns once the disk has space. `ready` also
 /// gets the monitor, which tests inspect.
-pub(crate) async fn run_with(
+pub async fn run_with(
     config: Config,
     open_store: impl FnOnce() -> Result<Arc<dyn Store>, StoreError> + Send,
     ready: impl FnOnce((SocketAddr, Arc<Monitor>)) + Send,

@@ -8,8 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::crypto::volume::MasterKey;
-use crate::types::VolumeId;
+use okapifs_protocol::crypto::volume::MasterKey;
+use okapifs_protocol::types::VolumeId;
 
 /// How long a call waits for the leader to reconstruct the key.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(8);

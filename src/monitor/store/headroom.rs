@@ -25,8 +25,8 @@ use fjall::compaction::filter::{
 };
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::env::disk::{Disk, DiskSpace};
-use crate::env::system::disk::SystemDisk;
+use okapifs_runtime::disk::{Disk, DiskSpace};
+use okapifs_runtime::system::disk::SystemDisk;
 
 /// The most that a compaction is expected to write: a table of 64 MiB and the ten or so that it
 /// overlaps in the next level, or all of the first two levels.

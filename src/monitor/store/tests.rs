@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use super::disk::DiskStore;
 use super::memory::MemoryStore;
 use super::{Batch, Pair, Read, Slice, Store, journal};
-use crate::env::fixtures::copy_dir;
+use okapifs_runtime::fixtures::copy_dir;
 
 type Map = BTreeMap<Slice, Slice>;
 

@@ -42,7 +42,7 @@ use super::lookup_cache::LookupCache;
 use super::resident_tables::ResidentTables;
 use super::write_buffer::{self, WriteBuffer};
 use super::{Batch, Incoming, Pair, Pairs, Read, Slice, StoreError, io_failed, journal};
-use crate::monitor::metrics::RECORDS_READ;
+use crate::metrics::RECORDS_READ;
 
 /// The size of fjall's block cache, in bytes. The kernel's page cache holds more blocks.
 const CACHE_BYTES: u64 = 16 << 20;

@@ -25,15 +25,15 @@ use tokio::sync::watch;
 use self::changes::{Changes, Keys, UNKNOWN};
 use super::absence;
 use super::mirrors::Troubles;
-use crate::env::system::files::{SECRET, write_atomic};
-use crate::env::task;
-use crate::host::agent::Alerts;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{
+use okapifs_agent::Alerts;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{
     AgentFile, ClientFile, ConfigFile, MonitorFile, MountsFile, ServerFile, find, member_disk,
 };
-use crate::tools::admin::Admin;
-use crate::tools::admin::report::Report;
+use okapifs_runtime::system::files::{SECRET, write_atomic};
+use okapifs_runtime::task;
+use okapifs_tools::admin::Admin;
+use okapifs_tools::admin::report::Report;
 
 /// The pause between two checks.
 const INTERVAL: Duration = Duration::from_secs(5);

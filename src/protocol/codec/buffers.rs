@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 /// The alignment of every buffer. The kernel can write aligned memory to disk without copying it
 /// (`O_DIRECT`).
-pub(crate) const ALIGNMENT: usize = 4096;
+pub const ALIGNMENT: usize = 4096;
 /// Smaller buffers are left to the allocator.
 const POOLED_MIN: usize = 64 << 10;
 /// The most unused bytes that the process keeps for reuse. This equals a mount's limit on dirty
@@ -35,7 +35,7 @@ static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 
 /// A writable buffer, which [`Self::freeze`] makes shareable. Dropping it in either form releases
 /// the memory.
-pub(crate) struct Buffer {
+pub struct Buffer {
     memory: Option<Memory>,
     len: usize,
 }
@@ -43,7 +43,7 @@ pub(crate) struct Buffer {
 impl Buffer {
     /// Returns a page-aligned buffer of `len` bytes. It may contain data from its previous use, but
     /// is never uninitialized.
-    pub(crate) fn new(len: usize) -> Self {
+    pub fn new(len: usize) -> Self {
         let memory = (len > 0).then(|| {
             let capacity = capacity_for(len);
             let recycled = is_pooled(capacity).then(|| POOL.lock().take(capacity)).flatten();
@@ -53,7 +53,7 @@ impl Buffer {
     }
 
     /// Makes the buffer read-only. Its memory is reused after the last clone or slice is dropped.
-    pub(crate) fn freeze(self) -> Bytes {
+    pub fn freeze(self) -> Bytes {
         if self.len == 0 {
             return Bytes::new();
         }
@@ -150,7 +150,7 @@ fn is_pooled(capacity: usize) -> bool {
 
 /// Maps zeroed pages, which use no memory until they are written. Returns null if the kernel is out
 /// of memory.
-pub(crate) fn map(bytes: usize) -> *mut u8 {
+pub fn map(bytes: usize) -> *mut u8 {
     let access = libc::PROT_READ | libc::PROT_WRITE;
     let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
     // SAFETY: the kernel chooses the address, so the new mapping overlaps no existing memory.

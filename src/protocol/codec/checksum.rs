@@ -21,7 +21,7 @@ pub(crate) fn block(stripe: StripeId, index: ShardIndex, block: u32, data: &[u8]
 
 /// Returns the numbers of the blocks that do not match their checksums. `data` begins with block
 /// `first`, and has one block for each element of `checksums`.
-pub(crate) fn damaged_blocks(
+pub fn damaged_blocks(
     stripe: StripeId,
     index: ShardIndex,
     first: u32,

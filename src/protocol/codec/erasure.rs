@@ -72,7 +72,7 @@ pub(crate) fn encode(width: Width, payload: &[u8]) -> Vec<Bytes> {
 /// # Panics
 ///
 /// If `shards` does not have one element per shard, or if the ranges differ in length.
-pub(crate) fn reconstruct(width: Width, shards: &mut [Option<Vec<u8>>]) -> Result<(), TooFew> {
+pub fn reconstruct(width: Width, shards: &mut [Option<Vec<u8>>]) -> Result<(), TooFew> {
     assert_eq!(shards.len(), width.total(), "one element a shard");
     let needed = usize::from(width.data);
     let present = shards.iter().flatten().count();

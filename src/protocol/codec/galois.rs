@@ -7,7 +7,7 @@
 use reed_solomon_erasure::{Field, galois_8};
 
 /// Returns true if this processor can run the library's SIMD code.
-pub(crate) fn has_vectors() -> bool {
+pub fn has_vectors() -> bool {
     #[cfg(target_arch = "x86_64")]
     {
         use std::arch::is_x86_feature_detected as has;

@@ -20,7 +20,7 @@ fn width(parts: usize) -> Option<Width> {
 /// # Panics
 ///
 /// If `parts` exceeds the maximum number of parity shards in a stripe.
-pub(crate) fn split(secret: &Secret, parts: usize, draw: impl Fn() -> Secret) -> Vec<Secret> {
+pub fn split(secret: &Secret, parts: usize, draw: impl Fn() -> Secret) -> Vec<Secret> {
     let width = width(parts).expect("at most five monitors vote");
     let mut shards = vec![Some(secret.clone())];
     shards.resize_with(width.data.into(), || Some(draw()));
@@ -30,7 +30,7 @@ pub(crate) fn split(secret: &Secret, parts: usize, draw: impl Fn() -> Secret) ->
 
 /// Recovers the secret. `parts` has one element for each original part, with `None` for the missing
 /// ones. Incorrect parts produce an incorrect secret.
-pub(crate) fn join(parts: &[Option<Secret>]) -> Option<Secret> {
+pub fn join(parts: &[Option<Secret>]) -> Option<Secret> {
     let width = width(parts.len())?;
     complete(width, &[&vec![None; width.data.into()], parts].concat())?.first().cloned()
 }

@@ -32,7 +32,7 @@ const SEALED_AS: &str = "okapifs authority key";
 
 /// Issues the certificates of one cluster. Any holder of its key can add members. The monitors
 /// store the key encrypted in their replicated state, and the administrator has a backup.
-pub(crate) struct Authority {
+pub struct Authority {
     cluster: ClusterId,
     cert_pem: String,
     issuer: Issuer<'static, KeyPair>,
@@ -40,7 +40,7 @@ pub(crate) struct Authority {
 
 /// A new member's certificate and the private key it belongs to, in PEM.
 #[derive(Clone)]
-pub(crate) struct Issued {
+pub struct Issued {
     pub cert_pem: String,
     /// The private key, which only the member may see.
     pub key_pem: String,
@@ -77,7 +77,7 @@ pub enum AuthorityError {
 impl Authority {
     /// Makes the authority of a new cluster: a new key, and a certificate valid for ten years from
     /// `now`.
-    pub(crate) fn create(cluster: ClusterId, now: Timestamp) -> Result<Self, AuthorityError> {
+    pub fn create(cluster: ClusterId, now: Timestamp) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate().map_err(failed)?;
         let mut params = CertificateParams::new([cluster_dns_name(cluster)]).map_err(failed)?;
         params.distinguished_name = common_name(format!("OkapiFS cluster {cluster}"));
@@ -89,7 +89,7 @@ impl Authority {
     }
 
     /// Reads back [`Self::cert_pem`] and [`Self::key_pem`].
-    pub(crate) fn from_pem(cert_pem: &str, key_pem: &str) -> Result<Self, AuthorityError> {
+    pub fn from_pem(cert_pem: &str, key_pem: &str) -> Result<Self, AuthorityError> {
         let unreadable = || AuthorityError::Certificate(IdentityError::Unreadable);
         let der = CertificateDer::from_pem_slice(cert_pem.as_bytes()).map_err(|_| unreadable())?;
         let cluster = cluster_of_authority(&der).map_err(AuthorityError::Certificate)?;
@@ -104,11 +104,7 @@ impl Authority {
     }
 
     /// Loads the authority from the output of [`Self::cert_pem`] and [`Self::encrypted_key`].
-    pub(crate) fn decrypt(
-        cert_pem: &str,
-        sealed: &[u8],
-        key: &SealKey,
-    ) -> Result<Self, AuthorityError> {
+    pub fn decrypt(cert_pem: &str, sealed: &[u8], key: &SealKey) -> Result<Self, AuthorityError> {
         let opened = key.decrypt(SEALED_AS, sealed)?;
         let key_pem =
             String::from_utf8(opened).map_err(|error| AuthorityError::Key(error.to_string()))?;
@@ -116,12 +112,7 @@ impl Authority {
     }
 
     /// Creates a new member's key, and a certificate that is valid for 30 days from `now`.
-    pub(crate) fn issue(
-        &self,
-        role: Role,
-        name: &str,
-        now: Timestamp,
-    ) -> Result<Issued, AuthorityError> {
+    pub fn issue(&self, role: Role, name: &str, now: Timestamp) -> Result<Issued, AuthorityError> {
         let key = NewKey::generate()?;
         let request = Request::from_der(&key.request()?)?;
         let cert_pem = self.sign(&request, role, name, now)?;
@@ -130,7 +121,7 @@ impl Authority {
 
     /// Issues a certificate in PEM, valid for 30 days from `now`, to a member that has generated
     /// its own key.
-    pub(crate) fn sign(
+    pub fn sign(
         &self,
         request: &Request,
         role: Role,
@@ -150,31 +141,28 @@ impl Authority {
         Ok(certificate.pem())
     }
 
-    pub(crate) fn sign_notice(
-        &self,
-        notice: RecoveryNotice,
-    ) -> Result<SignedNotice, AuthorityError> {
+    pub fn sign_notice(&self, notice: RecoveryNotice) -> Result<SignedNotice, AuthorityError> {
         let signature = self.issuer.key().sign(&super::notice::covered(&notice)).map_err(failed)?;
         Ok(SignedNotice { notice, signature })
     }
 
     /// The authority's certificate in PEM: public, every member holds it.
-    pub(crate) fn cert_pem(&self) -> &str {
+    pub fn cert_pem(&self) -> &str {
         &self.cert_pem
     }
 
     /// The authority's private key in PEM.
-    pub(crate) fn key_pem(&self) -> String {
+    pub fn key_pem(&self) -> String {
         self.issuer.key().serialize_pem()
     }
 
     /// Returns the authority's private key, encrypted with `key`.
-    pub(crate) fn encrypted_key(&self, key: &SealKey) -> Vec<u8> {
+    pub fn encrypted_key(&self, key: &SealKey) -> Vec<u8> {
         key.encrypt(SEALED_AS, self.key_pem().as_bytes())
     }
 
     /// Returns the fingerprint by which a joining machine recognizes the authority.
-    pub(crate) fn fingerprint(&self) -> Result<Fingerprint, AuthorityError> {
+    pub fn fingerprint(&self) -> Result<Fingerprint, AuthorityError> {
         fingerprint_of_pem(&self.cert_pem)
     }
 }

@@ -14,14 +14,14 @@ use rustls::crypto::{CryptoProvider, ring};
 
 /// The cipher that one end prefers. Every end accepts both.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Cipher {
+pub enum Cipher {
     AesGcm,
     ChaCha20,
 }
 
 impl Cipher {
     /// Returns the faster cipher on this processor.
-    pub(crate) fn fastest() -> Self {
+    pub fn fastest() -> Self {
         let has_instructions = cfg_select! {
             target_arch = "x86_64" => {
                 is_x86_feature_detected!("aes") && is_x86_feature_detected!("pclmulqdq")

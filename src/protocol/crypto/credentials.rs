@@ -44,7 +44,7 @@ struct Inner {
     current: RwLock<Current>,
     /// The directory from which the credentials were loaded.
     home: OnceLock<PathBuf>,
-    /// The recovery that this member follows; see `env::system::recovery`.
+    /// The recovery that this member follows; see `runtime::net::recovery`.
     recovery: watch::Sender<Option<SignedNotice>>,
 }
 
@@ -185,31 +185,31 @@ impl Credentials {
     }
 
     /// The directory in which these credentials are stored, if any.
-    pub(crate) fn home(&self) -> Option<&Path> {
+    pub fn home(&self) -> Option<&Path> {
         self.0.home.get().map(PathBuf::as_path)
     }
 
-    pub(crate) fn set_home(&self, dir: &Path) {
+    pub fn set_home(&self, dir: &Path) {
         self.0.home.get_or_init(|| dir.to_owned());
     }
 
     /// The notice of the recovery that this member follows.
-    pub(crate) fn recovery(&self) -> Option<SignedNotice> {
+    pub fn recovery(&self) -> Option<SignedNotice> {
         self.0.recovery.borrow().clone()
     }
 
-    pub(crate) fn watch_recovery(&self) -> watch::Receiver<Option<SignedNotice>> {
+    pub fn watch_recovery(&self) -> watch::Receiver<Option<SignedNotice>> {
         self.0.recovery.subscribe()
     }
 
     /// Returns true if this cluster's authority has signed the notice.
-    pub(crate) fn trusts(&self, signed: &SignedNotice) -> bool {
+    pub fn trusts(&self, signed: &SignedNotice) -> bool {
         signed.notice.cluster == self.0.identity.cluster
             && super::notice::is_signed_by(&self.0.authority, signed)
     }
 
     /// Follows a recovery from now on, if it is trusted and retires the group followed so far.
-    pub(crate) fn follow(&self, signed: &SignedNotice) {
+    pub fn follow(&self, signed: &SignedNotice) {
         self.0.recovery.send_if_modified(|known| {
             let follows = signed.notice.supersedes(known.as_ref().map(|known| &known.notice))
                 && self.trusts(signed);
@@ -221,7 +221,7 @@ impl Credentials {
     }
 
     /// Lets outgoing connections reach members whose certificates are out of date.
-    pub(crate) fn accept_outdated_members(&self) -> Result<(), CredentialsError> {
+    pub fn accept_outdated_members(&self) -> Result<(), CredentialsError> {
         let unreadable = || CredentialsError::Authority(IdentityError::Unreadable);
         let mut roots = RootCertStore::empty();
         roots.add(self.0.authority.clone()).map_err(|_| unreadable())?;

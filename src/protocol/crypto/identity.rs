@@ -102,7 +102,7 @@ impl fmt::Display for Role {
 
 impl Identity {
     /// Reads the identity from a certificate, which the caller must already have verified.
-    pub fn of_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
+    pub(crate) fn of_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let names = dns_names(certificate)?;
         let mut members = names.iter().filter_map(|name| Self::parse(name));
         match (members.next(), members.next()) {

@@ -4,7 +4,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::types::Secret;
 
-pub(crate) fn secret() -> Secret {
+pub fn secret() -> Secret {
     let mut secret = Secret::default();
     fill(&mut secret.0);
     secret
@@ -15,6 +15,6 @@ pub(crate) fn secret() -> Secret {
 /// # Panics
 ///
 /// If the system's generator fails, because nothing secure can be done without it.
-pub(crate) fn fill(bytes: &mut [u8]) {
+pub fn fill(bytes: &mut [u8]) {
     SystemRandom::new().fill(bytes).expect("the system gives random numbers");
 }

@@ -13,41 +13,41 @@ use super::authority::{AuthorityError, failed};
 use crate::types::KeyHash;
 
 /// A new private key that has no certificate yet.
-pub(crate) struct NewKey {
+pub struct NewKey {
     key: KeyPair,
 }
 
 /// A request whose signature was verified: the sender has the private key.
-pub(crate) struct Request {
+pub struct Request {
     pub(super) params: CertificateSigningRequestParams,
 }
 
 impl NewKey {
     /// Generates a random key.
-    pub(crate) fn generate() -> Result<Self, AuthorityError> {
+    pub fn generate() -> Result<Self, AuthorityError> {
         KeyPair::generate().map(|key| Self { key }).map_err(failed)
     }
 
     /// Returns the private key in PEM. Only its owner may see it.
-    pub(crate) fn key_pem(&self) -> String {
+    pub fn key_pem(&self) -> String {
         self.key.serialize_pem()
     }
 
     /// The request for a certificate, in DER.
-    pub(crate) fn request(&self) -> Result<Vec<u8>, AuthorityError> {
+    pub fn request(&self) -> Result<Vec<u8>, AuthorityError> {
         request(&self.key)
     }
 }
 
 impl Request {
     /// Reads a request and verifies that its sender has the key.
-    pub(crate) fn from_der(der: &[u8]) -> Result<Self, AuthorityError> {
+    pub fn from_der(der: &[u8]) -> Result<Self, AuthorityError> {
         let der = CertificateSigningRequestDer::from(der);
         let params = CertificateSigningRequestParams::from_der(&der);
         params.map(|params| Self { params }).map_err(|_| AuthorityError::Request)
     }
 
-    pub(crate) fn key_hash(&self) -> KeyHash {
+    pub fn key_hash(&self) -> KeyHash {
         hash(&self.params.public_key.subject_public_key_info())
     }
 }

@@ -25,7 +25,7 @@ const HEAD_BYTES: usize = 1 + NONCE_LEN;
 
 /// A key that encrypts and decrypts secrets.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct SealKey([u8; KEY_BYTES]);
+pub struct SealKey([u8; KEY_BYTES]);
 
 /// The reason why a secret cannot be decrypted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -45,19 +45,19 @@ pub enum SealError {
 
 impl SealKey {
     /// Generates a random key.
-    pub(crate) fn generate() -> Self {
+    pub fn generate() -> Self {
         let mut key = [0; KEY_BYTES];
         random::fill(&mut key);
         Self(key)
     }
 
     /// The key as it is written to a file: 64 hexadecimal digits.
-    pub(crate) fn to_hex(&self) -> String {
+    pub fn to_hex(&self) -> String {
         HEXLOWER_PERMISSIVE.encode(&self.0)
     }
 
     /// Parses the output of [`Self::to_hex`], ignoring surrounding whitespace.
-    pub(crate) fn from_hex(text: &str) -> Result<Self, SealError> {
+    pub fn from_hex(text: &str) -> Result<Self, SealError> {
         let digits = text.trim().as_bytes();
         if digits.len() != 2 * KEY_BYTES {
             return Err(SealError::NoKey);

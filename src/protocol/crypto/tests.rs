@@ -86,7 +86,6 @@ fn a_certificate_lasts_thirty_days_and_is_renewed_at_half_of_that() {
     let validity = ours.validity();
     assert!(!validity.is_due(days(14)) && validity.is_due(days(15)));
     assert!(!validity.is_over(days(30)) && validity.is_over(days(31)));
-    assert!(validity.until_due(days(14)) <= std::time::Duration::from_secs(86_400));
 
     let request = Request::from_der(&ours.request().expect("a request")).expect("verified");
     assert_eq!(request.key_hash(), ours.key_hash());

@@ -38,7 +38,7 @@ pub struct Fingerprint([u8; FINGERPRINT_BYTES]);
 
 /// An invitation to join a cluster.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Token {
+pub struct Token {
     /// The role of the machine that joins with this token.
     pub role: TokenRole,
     /// The token cannot be redeemed after this time.
@@ -50,7 +50,7 @@ pub(crate) struct Token {
 
 /// The reason why a text cannot be parsed as a token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum TokenError {
+pub enum TokenError {
     /// The text lacks a token's prefix.
     #[error("that is not a token: one begins with okapi1, and `okapifs token new` makes it")]
     NoToken,
@@ -76,25 +76,25 @@ impl Token {
     /// # Panics
     ///
     /// If the system's random number generator fails.
-    pub(crate) fn new(role: TokenRole, expires: Timestamp, authority: Fingerprint) -> Self {
+    pub fn new(role: TokenRole, expires: Timestamp, authority: Fingerprint) -> Self {
         let mut secret = [0; SECRET_BYTES];
         random::fill(&mut secret);
         Self { role, expires, authority, secret }
     }
 
     /// Returns the hash that the cluster stores instead of the secret.
-    pub(crate) fn hash(&self) -> TokenHash {
+    pub fn hash(&self) -> TokenHash {
         TokenHash::of_secret(&self.secret)
     }
 
     /// Returns the secret that a joining machine presents to the monitors.
-    pub(crate) fn secret(&self) -> Vec<u8> {
+    pub fn secret(&self) -> Vec<u8> {
         self.secret.to_vec()
     }
 
     /// Finds a token in pasted text. The token may be broken up by line breaks, spaces and quotes,
     /// and surrounded by other words.
-    pub(crate) fn parse(text: &str) -> Result<Self, TokenError> {
+    pub fn parse(text: &str) -> Result<Self, TokenError> {
         let text = text.to_ascii_lowercase();
         let words: Vec<&str> = text.split(|c: char| !c.is_ascii_alphanumeric()).collect();
         let mut error = TokenError::NoToken;

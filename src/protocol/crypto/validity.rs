@@ -17,7 +17,7 @@ pub struct Validity {
 
 impl Validity {
     /// Reads a certificate's validity period.
-    pub fn of_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
+    pub(crate) fn of_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let (_, parsed) =
             X509Certificate::from_der(certificate).map_err(|_| IdentityError::Unreadable)?;
         let at =
@@ -31,7 +31,7 @@ impl Validity {
     }
 
     /// Whether peers accept the certificate at that time.
-    pub(crate) fn contains(&self, now: Timestamp) -> bool {
+    pub fn contains(&self, now: Timestamp) -> bool {
         now.seconds >= self.from.seconds && !self.is_over(now)
     }
 
@@ -40,14 +40,6 @@ impl Validity {
     /// period begins, because the issuer's clock must have been ahead.
     pub fn is_due(&self, now: Timestamp) -> bool {
         !self.contains(now) || now.seconds >= self.half()
-    }
-
-    /// Returns the time left until [`Self::is_due`] becomes true.
-    pub fn until_due(&self, now: Timestamp) -> Duration {
-        if self.is_due(now) {
-            return Duration::ZERO;
-        }
-        Duration::from_secs(u64::try_from(self.half().saturating_sub(now.seconds)).unwrap_or(0))
     }
 
     fn half(&self) -> i64 {

@@ -32,7 +32,7 @@ use crate::types::{KeyHash, Timestamp};
 
 /// The connecting end of an accepted connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Peer {
+pub enum Peer {
     /// A member of the cluster.
     Member(Identity),
     /// A member whose certificate has expired or is not valid yet, or a caller without a
@@ -42,7 +42,7 @@ pub(crate) enum Peer {
 
 impl Peer {
     /// Identifies the peer from the certificates that the handshake has verified.
-    pub(crate) fn of_certificates(
+    pub fn of_certificates(
         certificates: Option<&[CertificateDer<'_>]>,
         now: Timestamp,
     ) -> Result<Self, IdentityError> {
@@ -59,15 +59,15 @@ impl Peer {
 
 /// The key and the date of a peer's certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Certified {
-    pub(crate) key: KeyHash,
+pub struct Certified {
+    pub key: KeyHash,
     /// When it was issued, in seconds since 1970.
-    pub(crate) issued: i64,
+    pub issued: i64,
 }
 
 impl Certified {
     /// Returns `None` if the peer showed no certificate.
-    pub(crate) fn of_certificates(certificates: Option<&[CertificateDer<'_>]>) -> Option<Self> {
+    pub fn of_certificates(certificates: Option<&[CertificateDer<'_>]>) -> Option<Self> {
         let certificate = certificates?.first()?;
         let from = Validity::of_certificate(certificate).ok()?.from;
         let issued = from.seconds.saturating_add_unsigned(BACKDATED.as_secs());

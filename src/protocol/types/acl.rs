@@ -20,9 +20,9 @@ use super::FileKind;
 use super::gates::User;
 
 /// The extended attribute that holds an inode's access ACL.
-pub(crate) const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
+pub const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 /// The extended attribute that holds a directory's default ACL, which new inodes in it inherit.
-pub(crate) const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
+pub const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 
 const VERSION: u32 = 2;
 const ENTRY_BYTES: usize = 8;
@@ -40,7 +40,7 @@ const ALL_CLASSES: u16 = 0o777;
 
 /// An ACL whose entries are valid and sorted.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Acl {
+pub struct Acl {
     entries: Vec<Entry>,
 }
 
@@ -52,15 +52,15 @@ struct Entry {
 }
 
 /// The mode and the ACLs of a new inode. A mount predicts them for the creations that it defers.
-pub(crate) struct Inherited {
-    pub(crate) mode: u16,
+pub struct Inherited {
+    pub mode: u16,
     /// Names and values of extended attributes, in the order of their names.
-    pub(crate) acls: Vec<(&'static [u8], Vec<u8>)>,
+    pub acls: Vec<(&'static [u8], Vec<u8>)>,
 }
 
 impl Inherited {
     /// `default` is the default ACL of the inode's directory, which takes the place of the umask.
-    pub(crate) fn new(default: Option<Acl>, kind: FileKind, mode: u16, umask: u16) -> Self {
+    pub fn new(default: Option<Acl>, kind: FileKind, mode: u16, umask: u16) -> Self {
         let default = match default {
             _ if kind == FileKind::Symlink => return Self { mode, acls: Vec::new() },
             None => return Self { mode: mode & !umask, acls: Vec::new() },
@@ -75,12 +75,12 @@ impl Inherited {
 }
 
 /// Returns true if the extended attribute with this name holds an ACL.
-pub(crate) fn is_acl(name: &[u8]) -> bool {
+pub fn is_acl(name: &[u8]) -> bool {
     name == ACCESS_ACL || name == DEFAULT_ACL
 }
 
 /// Updates an encoded access ACL as a chmod does.
-pub(crate) fn apply_mode(value: &mut Vec<u8>, mode: u16) {
+pub fn apply_mode(value: &mut Vec<u8>, mode: u16) {
     if let Some(mut acl) = Acl::parse(value) {
         acl.set_mode(mode);
         *value = acl.to_bytes();
@@ -89,7 +89,7 @@ pub(crate) fn apply_mode(value: &mut Vec<u8>, mode: u16) {
 
 /// Narrows the mode of a file that loses this encoded ACL, so that no user gains access. With an
 /// ACL, the group's bits are only an upper limit, and an entry can shut a user out.
-pub(crate) fn without_acl(mode: u32, value: &[u8]) -> u32 {
+pub fn without_acl(mode: u32, value: &[u8]) -> u32 {
     let common = |tags: [u16; 2]| {
         let entries = entries(value).filter(|entry| tags.contains(&entry.tag));
         entries.fold(7, |all, entry| all & u32::from(entry.rights) & (mode >> 3))
@@ -101,7 +101,7 @@ impl Acl {
     /// Parses the value of the extended attribute, or returns `None` if it is invalid. A valid ACL
     /// has, in this order: the owner, named users, the owning group, named groups, a mask (required
     /// if there are named entries), and others.
-    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (version, rest) = bytes.split_first_chunk::<4>()?;
         if u32::from_le_bytes(*version) != VERSION || !rest.len().is_multiple_of(ENTRY_BYTES) {
             return None;
@@ -110,14 +110,14 @@ impl Acl {
     }
 
     /// Returns an ACL that lets only the owner and this user read and write.
-    pub(crate) fn shared_with(user: u32) -> Self {
+    pub fn shared_with(user: u32) -> Self {
         let id = |tag| if tag == USER { user } else { u32::MAX };
         let entries = [(OWNER, 6), (USER, 6), (OWNING_GROUP, 0), (MASK, 6), (OTHER, 0)];
         Self { entries: entries.map(|(tag, rights)| Entry { tag, rights, id: id(tag) }).to_vec() }
     }
 
     /// Returns the ACL that is equivalent to `mode`.
-    pub(crate) fn of_mode(mode: u16) -> Self {
+    pub fn of_mode(mode: u16) -> Self {
         let entry = |(tag, shift): (u16, u16)| Entry { tag, rights: mode >> shift & RIGHTS, id: 0 };
         Self { entries: [(OWNER, 6), (OWNING_GROUP, 3), (OTHER, 0)].map(entry).to_vec() }
     }
@@ -140,7 +140,7 @@ impl Acl {
     }
 
     /// Encodes the ACL as the value of its extended attribute.
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+    pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
         for entry in &self.entries {
             bytes.extend(entry.tag.to_le_bytes());
@@ -151,13 +151,13 @@ impl Acl {
     }
 
     /// Returns the tag and the ID of each entry that names a user or a group.
-    pub(crate) fn named(&self) -> impl Iterator<Item = (u16, u32)> {
+    pub fn named(&self) -> impl Iterator<Item = (u16, u32)> {
         let named = self.entries.iter().filter(|entry| matches!(entry.tag, USER | GROUP));
         named.map(|entry| (entry.tag, entry.id))
     }
 
     /// Replaces the IDs of the named entries, and sorts those by their new IDs.
-    pub(crate) fn with_ids(mut self, translate: impl Fn(u32) -> u32) -> Self {
+    pub fn with_ids(mut self, translate: impl Fn(u32) -> u32) -> Self {
         for entry in self.entries.iter_mut().filter(|entry| matches!(entry.tag, USER | GROUP)) {
             entry.id = translate(entry.id);
         }
@@ -166,18 +166,18 @@ impl Acl {
     }
 
     /// Returns true if a mode alone cannot express this ACL.
-    pub(crate) fn is_extended(&self) -> bool {
+    pub fn is_extended(&self) -> bool {
         self.entries.iter().any(|entry| matches!(entry.tag, USER | GROUP | MASK))
     }
 
     /// Returns the corresponding nine permission bits. The group bits come from the mask, if there
     /// is one.
-    pub(crate) fn mode(&self) -> u16 {
+    pub fn mode(&self) -> u16 {
         self.rights_of(OWNER) << 6 | self.rights_of(self.group_class()) << 3 | self.rights_of(OTHER)
     }
 
     /// Updates the ACL to match the nine permission bits of a new `mode` (`posix_acl_chmod`).
-    pub(crate) fn set_mode(&mut self, mode: u16) {
+    pub fn set_mode(&mut self, mode: u16) {
         let group_class = self.group_class();
         for entry in &mut self.entries {
             if let Some(shift) = shift_of(entry.tag, group_class) {

@@ -29,7 +29,7 @@ impl StorageClass {
 
     /// The class of the servers that take small writes (`okapifs server add --fast`). No user can
     /// choose this name, and no class [takes](Self::takes) it, so it adds no capacity.
-    pub(crate) const FAST: Self = Self(*b"+fast\0\0\0\0\0\0\0\0\0\0\0");
+    pub const FAST: Self = Self(*b"+fast\0\0\0\0\0\0\0\0\0\0\0");
 
     /// Returns true if a volume of this class may keep data on a server of the class `server`.
     pub fn takes(self, server: Self) -> bool {
@@ -37,12 +37,12 @@ impl StorageClass {
     }
 
     /// Returns true if a server of this class is neither lent nor fast.
-    pub(crate) fn is_main(self) -> bool {
+    pub fn is_main(self) -> bool {
         Self::NONE.takes(self)
     }
 
     /// Returns true if volumes of these two classes may have data on the same server.
-    pub(crate) fn overlaps(self, other: Self) -> bool {
+    pub fn overlaps(self, other: Self) -> bool {
         self.takes(other) || other.takes(self)
     }
 

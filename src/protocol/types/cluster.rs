@@ -183,7 +183,7 @@ impl ServerEntry {
         self.duty == ServerDuty::Serve && self.weight > Weight(0)
     }
 
-    pub(crate) fn is_fast(&self) -> bool {
+    pub fn is_fast(&self) -> bool {
         self.class == StorageClass::FAST
     }
 
@@ -204,7 +204,7 @@ impl PlacementMap {
         away.count() > stripe.width.parity.into()
     }
 
-    pub(crate) fn is_fast(&self, server: ServerId) -> bool {
+    pub fn is_fast(&self, server: ServerId) -> bool {
         self.servers.iter().any(|entry| entry.id == server && entry.is_fast())
     }
 

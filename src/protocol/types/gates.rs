@@ -11,51 +11,51 @@ use super::Ino;
 use super::acl::Acl;
 
 /// The permission bit for reading a file or listing a directory.
-pub(crate) const READ: u16 = 0o4;
+pub const READ: u16 = 0o4;
 /// The permission bit for writing a file.
-pub(crate) const WRITE: u16 = 0o2;
+pub const WRITE: u16 = 0o2;
 /// The permission bit for searching a directory or running a file.
-pub(crate) const EXECUTE: u16 = 0o1;
+pub const EXECUTE: u16 = 0o1;
 
 /// The permissions of one inode at one time.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Encode, Decode)]
 pub struct Gate {
-    pub(crate) ino: Ino,
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
-    pub(crate) mode: u16,
+    pub ino: Ino,
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u16,
     /// The access ACL as it is stored, or empty.
-    pub(crate) acl: Vec<u8>,
+    pub acl: Vec<u8>,
 }
 
 /// Everything that a user must pass to reach one inode in one snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Gates {
     /// Directories that were above it when the snapshot was made.
-    pub(crate) above_then: Vec<Gate>,
+    pub above_then: Vec<Gate>,
     /// Directories above it as they are now, or were at a removal.
-    pub(crate) above_since: Vec<Gate>,
+    pub above_since: Vec<Gate>,
     /// The inode itself and its successors under the same name, as they are now or were last.
-    pub(crate) itself_since: Vec<Gate>,
+    pub itself_since: Vec<Gate>,
     /// Its latest owner.
-    pub(crate) owner: u32,
+    pub owner: u32,
 }
 
 /// A user other than root.
-pub(crate) struct User {
-    pub(crate) uid: u32,
+pub struct User {
+    pub uid: u32,
     /// All of the user's groups, or `None` if they are unknown.
-    pub(crate) groups: Option<Vec<u32>>,
+    pub groups: Option<Vec<u32>>,
 }
 
 impl Gate {
     /// Returns true if every user has these permission bits.
-    pub(crate) fn is_open_to_all(&self, bits: u16) -> bool {
+    pub fn is_open_to_all(&self, bits: u16) -> bool {
         let all = bits * 0o111;
         self.acl.is_empty() && self.mode & all == all
     }
 
-    pub(crate) fn admits(&self, user: &User, bits: u16) -> bool {
+    pub fn admits(&self, user: &User, bits: u16) -> bool {
         if user.uid == self.uid {
             return self.mode >> 6 & bits == bits;
         }
@@ -65,7 +65,7 @@ impl Gate {
 }
 
 impl Gates {
-    pub(crate) fn all_mut(&mut self) -> impl Iterator<Item = &mut Gate> {
+    pub fn all_mut(&mut self) -> impl Iterator<Item = &mut Gate> {
         self.above_then.iter_mut().chain(&mut self.above_since).chain(&mut self.itself_since)
     }
 
@@ -73,7 +73,7 @@ impl Gates {
     ///
     /// Later changes lock out neither the inode's owner nor the owner of the gate, who could undo
     /// them anyway.
-    pub(crate) fn admit(&self, user: &User, bits: u16) -> bool {
+    pub fn admit(&self, user: &User, bits: u16) -> bool {
         let passes = |gates: &[Gate], bits: u16| {
             gates.iter().all(|gate| gate.uid == user.uid || gate.admits(user, bits))
         };

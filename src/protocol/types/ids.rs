@@ -131,14 +131,14 @@ impl Ino {
     const LOW: u64 = (1 << 30) - 1;
 
     /// Returns the same bits in the order in which a mount with `inode32` shows them.
-    pub(crate) fn narrow(self) -> u64 {
+    pub fn narrow(self) -> u64 {
         let (incarnation, count) = (self.0 >> 44, self.0 & ((1 << 44) - 1));
         let (low, high) = (count & Self::LOW | (incarnation & 3) << 30, count >> 30);
         low | high << 32 | (incarnation >> 2) << 46
     }
 
     /// The inverse of [`Self::narrow`].
-    pub(crate) fn from_narrow(shown: u64) -> Self {
+    pub fn from_narrow(shown: u64) -> Self {
         let count = shown & Self::LOW | (shown >> 32 & ((1 << 14) - 1)) << 30;
         let incarnation = shown >> 30 & 3 | (shown >> 46) << 2;
         Self(incarnation << 44 | count)
@@ -216,12 +216,12 @@ impl OpSeq {
 
 impl SessionId {
     /// The incarnation in which it was opened.
-    pub(crate) fn incarnation(self) -> Incarnation {
+    pub fn incarnation(self) -> Incarnation {
         OpSeq(self.0).incarnation()
     }
 
     /// Returns an ID of the same incarnation that no session ever gets.
-    pub(crate) fn stand_in(self) -> Self {
+    pub fn stand_in(self) -> Self {
         Self(self.0 | ((1 << INCARNATION_SHIFT) - 1))
     }
 }

@@ -11,12 +11,12 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 /// The release from which a running cluster can be upgraded.
-pub(crate) const PREVIOUS_RELEASE: &str = "0.4.0";
+pub const PREVIOUS_RELEASE: &str = "0.4.0";
 
 // Each constant below is the lowest level at which its sentence is true.
 
 /// A truncation, a hole punch or a clone sets the ctime even if that moves it back.
-pub(crate) const CTIME_LEVEL: u32 = 7;
+pub const CTIME_LEVEL: u32 = 7;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -19,7 +19,7 @@ pub const PARITY_SHARDS_MAX: u8 = 8;
 /// Longest name of a directory entry, in bytes.
 pub const NAME_MAX: usize = 255;
 /// Longest target of a symbolic link, in bytes.
-pub const SYMLINK_MAX: usize = 4095;
+pub(crate) const SYMLINK_MAX: usize = 4095;
 /// Longest name of an extended attribute, in bytes.
 pub const XATTR_NAME_MAX: usize = 255;
 /// Longest value of an extended attribute, in bytes.
@@ -32,7 +32,7 @@ pub const LINKS_MAX: u32 = 1 << 20;
 /// The maximum number of locks on one file, across all owners.
 pub const LOCKS_MAX: usize = 4096;
 /// The most locks on a file whose locks are delegated. The holder records all of them in each call.
-pub(crate) const DELEGATED_LOCKS_MAX: usize = 128;
+pub const DELEGATED_LOCKS_MAX: usize = 128;
 
 /// Reply slots of a session: how many mutations it may have in flight.
 pub const SESSION_SLOTS: u16 = 256;
@@ -52,11 +52,11 @@ pub const FRAME_HEADER_MAX: u32 = 4 << 20;
 pub const FRAME_PAYLOAD_MAX: u32 = STRIPE_BYTES_MAX + (1 << 20);
 
 /// The name of the directory that lists snapshots, unless a mount option changes it.
-pub(crate) const SNAPDIR: &str = ".snapshot";
+pub const SNAPDIR: &str = ".snapshot";
 
 /// The extended attribute that holds file capabilities.
-pub(crate) const CAPABILITY: &[u8] = b"security.capability";
+pub const CAPABILITY: &[u8] = b"security.capability";
 
 /// An extended attribute that is `1` if the mount's client was revoked, and otherwise `0`. For a
 /// name in `user.`, the kernel would first check permissions, which a revoked mount cannot fetch.
-pub(crate) const REVOKED_ATTRIBUTE: &str = "system.okapifs.revoked";
+pub const REVOKED_ATTRIBUTE: &str = "system.okapifs.revoked";

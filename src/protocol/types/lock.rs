@@ -111,7 +111,7 @@ impl LockMode {
     }
 
     /// Returns true if this mode is at least as strong as `other`.
-    pub(crate) fn includes(self, other: Self) -> bool {
+    pub fn includes(self, other: Self) -> bool {
         self == Self::Exclusive || other == Self::Shared
     }
 }
@@ -159,7 +159,7 @@ impl HeldRanges {
     }
 
     /// Returns the locked parts that a request would release or downgrade.
-    pub(crate) fn ended_by(
+    pub fn ended_by(
         &self,
         range: LockRange,
         mode: Option<LockMode>,

@@ -36,7 +36,7 @@ struct LockHolder {
 
 impl LockTable {
     /// Takes or releases a lock. Fails with [`Errno::WouldBlock`] if another owner is in the way.
-    pub(crate) fn set(&mut self, session: SessionId, request: &LockRequest) -> Result<(), Errno> {
+    pub fn set(&mut self, session: SessionId, request: &LockRequest) -> Result<(), Errno> {
         let LockRequest { kind, owner, pid, range, mode, .. } = *request;
         if !range.is_sound() {
             return Err(Errno::Invalid);
@@ -63,16 +63,12 @@ impl LockTable {
     }
 
     /// Returns the first lock of another owner that conflicts with the request.
-    pub(crate) fn first_against(
-        &self,
-        session: SessionId,
-        request: &LockRequest,
-    ) -> Option<Conflict> {
+    pub fn first_against(&self, session: SessionId, request: &LockRequest) -> Option<Conflict> {
         self.all_against(session, request).min_by_key(|conflict| conflict.range.start)
     }
 
     /// Returns the first conflicting lock of each other owner.
-    pub(crate) fn all_against(
+    pub fn all_against(
         &self,
         session: SessionId,
         request: &LockRequest,
@@ -91,7 +87,7 @@ impl LockTable {
     }
 
     /// Returns each lock as the request that would take it on `ino`.
-    pub(crate) fn requests(&self, ino: Ino) -> impl Iterator<Item = (SessionId, LockRequest)> {
+    pub fn requests(&self, ino: Ino) -> impl Iterator<Item = (SessionId, LockRequest)> {
         self.0.iter().flat_map(move |holder| {
             let LockHolder { session, owner, kind, pid, .. } = *holder;
             holder.ranges.within(LockRange::WHOLE).map(move |(range, mode)| {
@@ -101,12 +97,12 @@ impl LockTable {
     }
 
     /// Returns the session of each owner.
-    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> {
+    pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
         self.0.iter().map(|holder| holder.session)
     }
 
     /// Returns the parts of its owner's locks that a request would release or downgrade.
-    pub(crate) fn ended_by(
+    pub fn ended_by(
         &self,
         session: SessionId,
         request: &LockRequest,
@@ -118,17 +114,17 @@ impl LockTable {
     }
 
     /// Removes a session's locks, and returns them.
-    pub(crate) fn take_session(&mut self, session: SessionId) -> Self {
+    pub fn take_session(&mut self, session: SessionId) -> Self {
         Self(self.0.extract_if(.., |holder| holder.session == session).collect())
     }
 
     /// Returns the number of locks.
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.0.iter().map(|holder| holder.ranges.count()).sum()
     }
 
     /// Returns true if no two locks conflict and every listed owner has a lock.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub fn is_sound(&self) -> bool {
         self.0.iter().all(|holder| !holder.ranges.is_empty())
             && self
                 .requests(Ino(0))

@@ -6,24 +6,24 @@
 
 #![allow(missing_docs, reason = "a field that its name and type explain needs no sentence")]
 
-pub(crate) mod acl;
+pub mod acl;
 mod attr;
 mod class;
 mod cluster;
 mod errno;
-pub(crate) mod gates;
+pub mod gates;
 mod ids;
-pub(crate) mod level;
+pub mod level;
 pub mod limits;
 mod lock;
 mod lock_table;
-mod recovery;
-pub(crate) mod scale;
+pub mod recovery;
+pub mod scale;
 pub mod sealed;
-pub(crate) mod space;
+pub mod space;
 mod stripe;
 mod ticket;
-pub(crate) mod timing;
+pub mod timing;
 mod trust;
 mod volume;
 
@@ -42,7 +42,7 @@ pub use ids::{
 pub use level::{Levels, Program};
 pub use lock::{Conflict, HeldRanges, LockKind, LockMode, LockRange, LockRequest};
 pub use lock_table::LockTable;
-pub(crate) use recovery::{RecoveryNotice, SignedNotice};
+pub use recovery::{RecoveryNotice, SignedNotice};
 pub use sealed::{KeyId, Seal, Sealing, Secret};
 pub use stripe::{Codec, Extent, ShardHash, ShardPlace, StripePiece, StripeRecord, Width};
 pub use ticket::{Operation, SignedTicket, TICKETS_MAX, Ticket, TicketKey};

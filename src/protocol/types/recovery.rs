@@ -37,17 +37,17 @@ pub struct SignedNotice {
 impl RecoveryNotice {
     /// Returns true if this recovery retires the group of an `earlier` one, or the cluster's first
     /// group if that is `None`. Two recoveries of which neither retires the other are rivals.
-    pub(crate) fn supersedes(&self, earlier: Option<&Self>) -> bool {
+    pub fn supersedes(&self, earlier: Option<&Self>) -> bool {
         earlier.is_none_or(|earlier| self.retires.contains(&earlier.id))
     }
 
     /// The first state of the new group.
-    pub(crate) fn first_state(&self) -> OpSeq {
+    pub fn first_state(&self) -> OpSeq {
         OpSeq(self.incarnation.first_number().unwrap_or(u64::MAX))
     }
 
     /// Stripes below this one were written before the recovery.
-    pub(crate) fn first_stripe(&self) -> StripeId {
+    pub fn first_stripe(&self) -> StripeId {
         StripeId(self.first_state().0)
     }
 }

@@ -21,7 +21,7 @@ use super::{Ino, OpSeq, VolumeId};
 /// The length of the authentication tag of a block, a name or a value.
 pub const TAG_BYTES: usize = 16;
 /// Longest payload of any stripe.
-pub const PAYLOAD_BYTES_MAX: u32 = payload_bytes(STRIPE_BYTES_MAX);
+pub(crate) const PAYLOAD_BYTES_MAX: u32 = payload_bytes(STRIPE_BYTES_MAX);
 
 pub(crate) const NAME_MARK: u8 = b'=';
 pub(crate) const NAME_PADDING: usize = 16;
@@ -84,12 +84,12 @@ pub fn content_bytes(payload: u32) -> u32 {
 }
 
 /// Returns the length of the plaintext of an encrypted name or target.
-pub(crate) fn text_bytes(text: &[u8]) -> usize {
+pub fn text_bytes(text: &[u8]) -> usize {
     (text.len() * 3 / 4).saturating_sub(TAG_BYTES)
 }
 
 /// Returns true if this has the form of an encrypted name.
-pub(crate) fn is_name(name: &[u8]) -> bool {
+pub fn is_name(name: &[u8]) -> bool {
     let [NAME_MARK, text @ ..] = name else { return false };
     let length = text_bytes(text);
     (1..=NAME_MAX.next_multiple_of(NAME_PADDING)).contains(&length)
@@ -99,7 +99,7 @@ pub(crate) fn is_name(name: &[u8]) -> bool {
 
 /// Returns true if this attribute's value is encrypted in a volume that encrypts names. Monitors
 /// have to read ACLs, and the volume's own directory is older than its key.
-pub(crate) fn covers_xattr(volume: VolumeId, ino: Ino, name: &[u8]) -> bool {
+pub fn covers_xattr(volume: VolumeId, ino: Ino, name: &[u8]) -> bool {
     ino != volume.directory() && name != ACCESS_ACL && name != DEFAULT_ACL
 }
 

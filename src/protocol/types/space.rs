@@ -7,41 +7,41 @@ use super::limits::STRIPE_BYTES_MAX;
 use super::{VolumeEntry, scale};
 
 /// Returns the free space below which history older than a day gives way.
-pub(crate) fn low_threshold(capacity: u64) -> u64 {
+pub fn low_threshold(capacity: u64) -> u64 {
     capacity / 8
 }
 
 /// Returns the free space below which all history gives way.
-pub(crate) fn severe_threshold(capacity: u64) -> u64 {
+pub fn severe_threshold(capacity: u64) -> u64 {
     severe_bytes().max(capacity / 32)
 }
 
 /// Returns the smallest severe threshold, which is also the space freed for a waiting writer.
-pub(crate) fn severe_bytes() -> u64 {
+pub fn severe_bytes() -> u64 {
     scale::bytes(16 * STRIPE_BYTES_MAX as u64)
 }
 
 /// Returns the free space that background work leaves to writers.
-pub(crate) fn floor(capacity: u64) -> u64 {
+pub fn floor(capacity: u64) -> u64 {
     2 * severe_threshold(capacity)
 }
 
 /// Returns true if replacing a disk may reduce the writers' space from `kept` to `left`. A new disk
 /// of the same size leaves about as much as there was before it came, which may be nothing. Half
 /// of the floor is the severe threshold, so a smaller disk does not cost recent history.
-pub(crate) fn suffices_after_replacement(left: u64, kept: u64) -> bool {
+pub fn suffices_after_replacement(left: u64, kept: u64) -> bool {
     left + scale::bytes(STRIPE_BYTES_MAX.into()) >= kept / 2
 }
 
 /// Returns for how long an absent server is assumed to be rebooting.
-pub(crate) fn reboot_grace() -> Duration {
+pub fn reboot_grace() -> Duration {
     scale::time(Duration::from_secs(15 * 60))
 }
 
 /// Returns how many raw bytes fit into domains with this much free space, if each byte is stored in
 /// `copies` of them. The largest domains can be filled only as far as the rest can hold the other
 /// copies.
-pub(crate) fn raw_room(mut rooms: Vec<u64>, copies: usize) -> u64 {
+pub fn raw_room(mut rooms: Vec<u64>, copies: usize) -> u64 {
     rooms.sort_unstable();
     let copies = copies.min(rooms.len());
     let without = |largest: usize| {
@@ -53,7 +53,7 @@ pub(crate) fn raw_room(mut rooms: Vec<u64>, copies: usize) -> u64 {
 
 /// Returns how much of a volume's user data fits into domains with this much free space. Stripes
 /// are as wide as the domains allow, and get narrower as domains fill up.
-pub(crate) fn user_room(mut rooms: Vec<u64>, volume: &VolumeEntry) -> u64 {
+pub fn user_room(mut rooms: Vec<u64>, volume: &VolumeEntry) -> u64 {
     let mut sum = 0;
     // Writes lower their parity for lack of domains, but never for lack of space.
     let copies = usize::from(volume.room_kind().copies).min(rooms.len());
@@ -72,7 +72,7 @@ pub(crate) fn user_room(mut rooms: Vec<u64>, volume: &VolumeEntry) -> u64 {
 }
 
 /// Returns `whole * part / of`, without overflow.
-pub(crate) fn share(whole: u64, part: u64, of: u64) -> u64 {
+pub fn share(whole: u64, part: u64, of: u64) -> u64 {
     let share = u128::from(whole) * u128::from(part) / u128::from(of.max(1));
     u64::try_from(share).unwrap_or(u64::MAX)
 }

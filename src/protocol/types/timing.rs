@@ -10,34 +10,34 @@
 use std::time::Duration;
 
 /// The time between two renewals of an idle mount.
-pub(crate) const IDLE_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+pub const IDLE_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time between two renewals of a mount that uses its cache.
-pub(crate) const BUSY_RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+pub const BUSY_RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long after sending a successful renewal a client may use its shared leases.
-pub(crate) const SHARED_TERM: Duration = Duration::from_millis(2500);
+pub const SHARED_TERM: Duration = Duration::from_millis(2500);
 /// How long after a successful renewal the leader may revoke a client's shared leases.
-pub(crate) const SHARED_TIMEOUT: Duration = Duration::from_secs(3);
+pub const SHARED_TIMEOUT: Duration = Duration::from_secs(3);
 /// The `attr_valid` and `entry_valid` timeouts in replies to the kernel.
-pub(crate) const KERNEL_TIMEOUT: Duration = Duration::from_secs(1);
+pub const KERNEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long after sending its last renewal a client may use its grants and locks.
-pub(crate) const GRANT_TERM: Duration = Duration::from_secs(12);
+pub const GRANT_TERM: Duration = Duration::from_secs(12);
 /// How long after its last renewal a session is evicted.
-pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
+pub const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest that an unfinished attachment can postpone an eviction. Without a limit, a client
 /// whose attachments always fail near their end would keep its locks forever.
-pub(crate) const POSTPONEMENT_MAX: Duration = Duration::from_secs(120);
+pub const POSTPONEMENT_MAX: Duration = Duration::from_secs(120);
 /// The leader refuses the renewals of a client that makes no progress on a recall for this long.
-pub(crate) const RECALL_TIMEOUT: Duration = Duration::from_secs(3);
+pub const RECALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A client's default timeout for a call to a monitor.
-pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(25);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(25);
 /// A client's timeout for queries and mutations. It is long because a grant's holder may itself be
 /// waiting for servers, and the session's renewals already detect a dead monitor.
-pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// A monitor's timeout for a call that it forwards to the leader.
-pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(6 * 60);
+pub const FORWARD_TIMEOUT: Duration = Duration::from_secs(6 * 60);
 
 /// The shortest time for which the replies of an evicted session are kept.
 pub const REPLIES_KEPT: Duration = Duration::from_secs(600);
@@ -46,13 +46,13 @@ pub const REPLIES_KEPT: Duration = Duration::from_secs(600);
 pub const TICKET_LIFE: Duration = Duration::from_secs(60);
 
 /// The time between two heartbeats of a server.
-pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A server that is silent for this long gets no new data.
-pub(crate) const SUSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub const SUSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A server that has not reached a leader for this long serves only reads.
-pub(crate) const MONITORS_TIMEOUT: Duration = Duration::from_secs(10);
+pub const MONITORS_TIMEOUT: Duration = Duration::from_secs(10);
 /// A server that is silent for this long is down.
-pub(crate) const DOWN_TIMEOUT: Duration = Duration::from_secs(15);
+pub const DOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 const _: () = {
     // A member stops before the leader assumes that it has. The margin allows for clock drift.

@@ -21,7 +21,7 @@ use super::path::Component;
 use crate::types::{Ino, LockMode, LockOwner, LockRange, SessionId, VolumeId};
 
 /// The largest encoded [`Report`].
-pub(crate) const REPORT_BYTES_MAX: usize = 4 << 10;
+pub const REPORT_BYTES_MAX: usize = 4 << 10;
 /// This many bytes weigh as much as one call.
 const BYTES_PER_CALL: u64 = 64 << 10;
 
@@ -65,7 +65,7 @@ pub enum Scope {
 }
 
 impl Scope {
-    pub(crate) fn includes(self, other: Ino) -> bool {
+    pub fn includes(self, other: Ino) -> bool {
         match self {
             Self::File { ino, dir } => other == ino || other == dir,
             Self::All => true,
@@ -95,7 +95,7 @@ pub struct Mount {
     pub usage: Option<Usage>,
 }
 
-pub(crate) type Locations = BTreeMap<Ino, Location>;
+pub type Locations = BTreeMap<Ino, Location>;
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Location {
@@ -201,14 +201,14 @@ pub struct Load {
 
 impl Load {
     /// Returns the rank of this load. Waiting time would rank the victims of a busy program first.
-    pub(crate) fn weight(self) -> u64 {
+    pub fn weight(self) -> u64 {
         let calls = [self.transfers, self.syncs, self.other_calls];
         let bytes = self.read_bytes.saturating_add(self.written_bytes);
         calls.into_iter().fold(bytes / BYTES_PER_CALL, u64::saturating_add)
     }
 
     /// Converts the counts of this many milliseconds into rates.
-    pub(crate) fn per_second(self, millis: u64) -> Self {
+    pub fn per_second(self, millis: u64) -> Self {
         self.zip(self, |count, _| (count * 1000 + millis / 2) / millis.max(1))
     }
 

@@ -296,7 +296,7 @@ pub struct VolumeOutlook {
 /// The prefix of the refusal that the leader sends when it needs more time to answer. The progress
 /// follows, up to a semicolon. The leader resumes the work if the request is repeated on the same
 /// connection.
-pub(crate) const STILL_COUNTING: &str = "the monitors are still counting the affected stripes";
+pub const STILL_COUNTING: &str = "the monitors are still counting the affected stripes";
 
 /// The consequences of losing some servers.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
@@ -320,7 +320,7 @@ pub struct Losses {
 }
 
 /// Separates the reasons in an objection.
-pub(crate) const NEXT_REASON: &str = "; and ";
+pub const NEXT_REASON: &str = "; and ";
 
 impl Losses {
     /// Explains why these losses are unacceptable, and suggests a remedy. Returns `None` if all
@@ -330,7 +330,7 @@ impl Losses {
     }
 
     /// Like [`Self::objection`], but advises waiting only if some redundancy is missing now.
-    pub(crate) fn objection_given(&self, is_degraded: bool) -> Option<String> {
+    pub fn objection_given(&self, is_degraded: bool) -> Option<String> {
         let unsure = (self.unreadable > 0 && !self.unsure.is_empty()).then(|| {
             let have = if self.unsure.len() == 1 { "has" } else { "have" };
             format!(
@@ -402,17 +402,17 @@ impl Losses {
 }
 
 /// Formats a count with its noun: `1 stripe`, `2 stripes`.
-pub(crate) fn counted(count: u64, thing: &str) -> String {
+pub fn counted(count: u64, thing: &str) -> String {
     format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Formats names as a list: `a, b and c`.
-pub(crate) fn listed(names: &[impl Borrow<str>]) -> String {
+pub fn listed(names: &[impl Borrow<str>]) -> String {
     joined(names, "and")
 }
 
 /// Formats a size for people: `1.5 GiB`.
-pub(crate) fn sized(count: u64) -> String {
+pub fn sized(count: u64) -> String {
     const UNITS: [&str; 6] = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let mut unit = 0;
     let mut scaled = count as f64;
@@ -427,7 +427,7 @@ pub(crate) fn sized(count: u64) -> String {
 }
 
 /// Formats names as alternatives: `a, b or c`.
-pub(crate) fn any_of(names: &[impl Borrow<str>]) -> String {
+pub fn any_of(names: &[impl Borrow<str>]) -> String {
     joined(names, "or")
 }
 
@@ -477,27 +477,27 @@ pub struct Overview {
 }
 
 /// The kinds of the warnings about a server that is up, but whose shards do not count.
-pub(crate) const DISK_ERRORS: &str = "disk-errors";
-pub(crate) const SERVER_UNREACHABLE: &str = "server-unreachable";
+pub const DISK_ERRORS: &str = "disk-errors";
+pub const SERVER_UNREACHABLE: &str = "server-unreachable";
 /// The kind of the warning about a server that an administrator may stop. A draining server has
 /// this key throughout its maintenance, even if another reason replaces the warning.
-pub(crate) const SERVER_MAINTENANCE: &str = "server-maintenance";
+pub const SERVER_MAINTENANCE: &str = "server-maintenance";
 /// The kinds of the reasons that say that new data does not fit.
-pub(crate) const SERVERS_FULL: &str = "servers-full";
-pub(crate) const MONITORS_FULL: &str = "monitors-full";
+pub const SERVERS_FULL: &str = "servers-full";
+pub const MONITORS_FULL: &str = "monitors-full";
 
 /// The words by which commands find the reason about work that has paused for lack of space.
-pub(crate) const LACKS_SPACE: &str = "cannot be rebuilt or moved until there is more free space";
+pub const LACKS_SPACE: &str = "cannot be rebuilt or moved until there is more free space";
 /// The start of the reason that names the servers which have yet to report after an election.
-pub(crate) const NEW_LEADER: &str = "the monitors have a new leader";
+pub const NEW_LEADER: &str = "the monitors have a new leader";
 
 /// Returns an element of [`Overview::reason_keys`].
-pub(crate) fn reason_key(health: Health, kind: &str, subject: &str) -> String {
+pub fn reason_key(health: Health, kind: &str, subject: &str) -> String {
     format!("{health:?} {kind} {subject:?}")
 }
 
 /// Returns the kind in a [`reason_key`].
-pub(crate) fn reason_kind(key: &str) -> Option<&str> {
+pub fn reason_kind(key: &str) -> Option<&str> {
     key.split(' ').nth(1)
 }
 
@@ -618,18 +618,18 @@ impl ServerStatus {
         if self.is_fast() { StorageClass::FAST } else { chosen.unwrap_or_default() }
     }
 
-    pub(crate) fn is_fast(&self) -> bool {
+    pub fn is_fast(&self) -> bool {
         self.class == StorageClass::FAST.name()
     }
 
     /// Returns the progress of the server's scan, if the server is up and still scanning.
-    pub(crate) fn scan(&self) -> Option<ScanProgress> {
+    pub fn scan(&self) -> Option<ScanProgress> {
         let trouble = self.trouble.as_deref().filter(|_| self.state == ServerState::Up);
         ScanProgress::from_trouble(trouble?)
     }
 
     /// Returns true if it is up, and neither being drained nor in maintenance.
-    pub(crate) fn is_in_service(&self) -> bool {
+    pub fn is_in_service(&self) -> bool {
         self.state == ServerState::Up && self.duty == ServerDuty::Serve
     }
 

@@ -14,7 +14,7 @@ use crate::types::Ino;
 
 /// A call to an agent.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum Request {
+pub enum Request {
     /// Get the status of all processes. For monitors, agents and clients. Answered by
     /// [`Response::Status`].
     Status,
@@ -45,7 +45,7 @@ pub(crate) enum Request {
 
 /// An agent's reply to a [`Request`].
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum Response {
+pub enum Response {
     /// See [`Request::Status`]: the processes, in the order in which they start.
     Status(Vec<UnitStatus>),
     Restart(Outcome),
@@ -62,7 +62,7 @@ pub(crate) enum Response {
 
 /// The result of a [`Request::Restart`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum Outcome {
+pub enum Outcome {
     /// This request started the unit. Contains the new start number.
     Started(u64),
     /// The unit has already been restarted, or is about to be. Contains its start number.
@@ -76,7 +76,7 @@ pub(crate) enum Outcome {
 
 /// The status of one supervised process.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct UnitStatus {
+pub struct UnitStatus {
     /// Its name: `monitor-1`, `server-2`, `mount-mnt-okapi`.
     pub name: String,
     /// The process's current lifecycle state.
@@ -96,7 +96,7 @@ pub(crate) struct UnitStatus {
 
 /// The lifecycle state of a supervised process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum UnitState {
+pub enum UnitState {
     /// The unit does not run, and will be started.
     Due,
     /// The unit runs and is not ready yet.
@@ -114,7 +114,7 @@ pub(crate) enum UnitState {
 
 /// Why an agent refused a call.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, thiserror::Error)]
-pub(crate) enum Refusal {
+pub enum Refusal {
     /// The caller's certificate does not allow it.
     #[error("that certificate does not allow this")]
     Forbidden,

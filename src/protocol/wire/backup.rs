@@ -73,7 +73,7 @@ pub struct Part {
 }
 
 /// A key and its value; `None` if the key was removed.
-pub(crate) type Change = (Vec<u8>, Option<Vec<u8>>);
+pub type Change = (Vec<u8>, Option<Vec<u8>>);
 
 impl Mark {
     /// The part that ends a state.

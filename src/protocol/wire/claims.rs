@@ -9,9 +9,9 @@ use super::containers::{self, Settings};
 use crate::types::{Ino, Timestamp, VolumeId};
 
 /// The driver may create and delete only snapshots whose names begin with this.
-pub(crate) const SNAPSHOT_PREFIX: &str = "k8s-";
+pub const SNAPSHOT_PREFIX: &str = "k8s-";
 /// Each mount below this directory shows a single volume or snapshot.
-pub(crate) const MOUNTS_DIR: &str = "/run/okapifs-csi/claims";
+pub const MOUNTS_DIR: &str = "/run/okapifs-csi/claims";
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Request {
@@ -149,7 +149,7 @@ pub struct Hold {
 
 impl Hold {
     /// Parses the value of the mount option `hold`.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let mut fields = text.splitn(4, ':');
         let mut number = || fields.next()?.parse::<u64>().ok();
         let (directory, generation, nonce) = (Ino(number()?), number()?, number()?);

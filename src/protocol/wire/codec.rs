@@ -62,18 +62,18 @@ fn decode_all<T: Decode<()>>(bytes: &[u8], config: impl Config) -> Result<T, Dec
 }
 
 /// Encodes a value of any length, for another process on this machine.
-pub(crate) fn encode_unbounded<T: Encode>(value: &T) -> Vec<u8> {
+pub fn encode_unbounded<T: Encode>(value: &T) -> Vec<u8> {
     bincode::encode_to_vec(value, CONFIG).expect("memory takes everything")
 }
 
 /// Decodes what [`encode_unbounded`] wrote. The writer must be trusted.
-pub(crate) fn decode_unbounded<T: Decode<()>>(bytes: &[u8]) -> Result<T, DecodeError> {
+pub fn decode_unbounded<T: Decode<()>>(bytes: &[u8]) -> Result<T, DecodeError> {
     decode_all(bytes, CONFIG.with_no_limit())
 }
 
 /// Decodes a value from generated input. For each read, `number` receives the width in bytes and
 /// returns the number to decode.
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 pub(super) fn dictate<T: Decode<()>>(number: impl FnMut(usize) -> u32) -> Result<T, NoValue> {
     struct ValueSource<F>(F);
     impl<F: FnMut(usize) -> u32> bincode::de::read::Reader for ValueSource<F> {
@@ -95,7 +95,7 @@ pub(super) fn dictate<T: Decode<()>>(number: impl FnMut(usize) -> u32) -> Result
 }
 
 /// The reason why [`dictate`] failed.
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NoValue {
     /// The number is not a variant of the enum being decoded.

@@ -44,7 +44,7 @@ pub struct Portion {
 }
 
 /// Sums these extents for each stripe, in whole blocks.
-pub(crate) fn live_bytes(extents: &[(Ino, Extent)]) -> BTreeMap<StripeId, u64> {
+pub fn live_bytes(extents: &[(Ino, Extent)]) -> BTreeMap<StripeId, u64> {
     let mut sums = BTreeMap::new();
     for (_, extent) in extents {
         *sums.entry(extent.stripe).or_default() += u64::from(extent.length.next_multiple_of(BLOCK));
@@ -55,7 +55,7 @@ pub(crate) fn live_bytes(extents: &[(Ino, Extent)]) -> BTreeMap<StripeId, u64> {
 /// Returns true if a stripe with this many `live` bytes is worth compacting on full servers: an
 /// eighth of it is dead, or its volume's parity was lowered. A portion does not name its purpose,
 /// so the leader and the janitor both apply this rule.
-pub(crate) fn is_worth_the_reserve(stripe: &StripeRecord, live: u64, volume: &VolumeEntry) -> bool {
+pub fn is_worth_the_reserve(stripe: &StripeRecord, live: u64, volume: &VolumeEntry) -> bool {
     8 * live <= 7 * u64::from(stripe.content_bytes()) || stripe.width.parity > volume.width.parity
 }
 

@@ -56,7 +56,7 @@ impl DeferredOp {
         self.made().map(|create| create.parent).or(self.left().map(|entry| entry.parent))
     }
 
-    pub(crate) fn time(&self) -> Timestamp {
+    pub fn time(&self) -> Timestamp {
         match self {
             Self::Make { time, .. } | Self::Remove { time, .. } | Self::Rename { time, .. } => {
                 *time
@@ -81,7 +81,7 @@ impl DeferredOp {
     }
 
     /// Returns the name that this operation adds.
-    pub(crate) fn new_name(&self) -> Option<&[u8]> {
+    pub fn new_name(&self) -> Option<&[u8]> {
         match self {
             Self::Make { create, .. } => Some(&create.name),
             Self::Rename { new_name, .. } => Some(new_name),
@@ -90,17 +90,17 @@ impl DeferredOp {
     }
 
     /// Returns the names that this operation removes and adds.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
+    pub fn names(&self) -> impl Iterator<Item = &[u8]> {
         self.left().map(|entry| &entry.name[..]).into_iter().chain(self.new_name())
     }
 
     /// Returns the removed inode and the generation of its pin, if the holder still uses it.
-    pub(crate) fn pin(&self) -> Option<(Ino, u64)> {
+    pub fn pin(&self) -> Option<(Ino, u64)> {
         let Self::Remove { entry, pin, .. } = self else { return None };
         pin.map(|generation| (entry.ino, generation))
     }
 
-    pub(crate) fn removed(&self) -> Option<Ino> {
+    pub fn removed(&self) -> Option<Ino> {
         matches!(self, Self::Remove { .. }).then(|| self.ino())
     }
 }

@@ -11,9 +11,9 @@ use super::path::Component;
 use crate::types::{ClusterId, Ino, SessionId, Timestamp};
 
 /// The kernel restricts the namespace `trusted` to root.
-pub(crate) const ATTRIBUTE: &str = "trusted.okapifs.feed.";
+pub const ATTRIBUTE: &str = "trusted.okapifs.feed.";
 /// No file has this attribute. Its removal succeeds anyway, so the kernel raises IN_ATTRIB.
-pub(crate) const TOUCH_ATTRIBUTE: &str = "trusted.okapifs.touch";
+pub const TOUCH_ATTRIBUTE: &str = "trusted.okapifs.touch";
 
 /// The position of the next change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
@@ -61,11 +61,11 @@ pub enum Kind {
 
 /// A page as a mount passes it on.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct Polled {
+pub struct Polled {
     /// The directory that was asked.
-    pub(crate) dir: (ClusterId, Ino),
+    pub dir: (ClusterId, Ino),
     /// The mount's own session.
-    pub(crate) session: SessionId,
+    pub session: SessionId,
     /// Its removed and replaced inodes have the numbers that the kernel knows.
-    pub(crate) page: Page,
+    pub page: Page,
 }

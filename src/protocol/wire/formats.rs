@@ -35,7 +35,7 @@ const NO_VARIANT: u32 = u32::MAX;
 type Variants = BTreeMap<String, u32>;
 
 /// A format that a table lists.
-pub(crate) enum Format {
+pub enum Format {
     /// An encoded type, given by its [`fingerprint`] function.
     Type(fn(Option<&Variants>) -> (u32, Variants)),
     /// A format that is written by hand, given by a sample of its bytes.
@@ -57,17 +57,18 @@ impl Format {
 }
 
 /// The name and [`Format`] of each type.
+#[macro_export]
 macro_rules! formats {
     ($($type:ty),* $(,)?) => {{
         use $crate::wire::formats::{Format, fingerprint};
         [$((stringify!($type), Format::Type(fingerprint::<$type>))),*]
     }};
 }
-pub(crate) use formats;
+pub use crate::formats;
 
 /// Compares `formats` with the file `table`, whose path is relative to `src/`.
-pub(crate) fn check(table: &str, formats: &[(&str, Format)]) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(table);
+pub fn check(table: &str, formats: &[(&str, Format)]) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(table);
     let known = fs::read_to_string(&path).expect("the table can be read");
     let heading = format!("level {}\n", Levels::OURS.newest);
     let released = known.split(&heading).next().expect("there is a first part");
@@ -91,25 +92,24 @@ pub(crate) fn check(table: &str, formats: &[(&str, Format)]) {
     );
 }
 
-/// Compares some formats of a mount's handover with their lines in `src/node/mount/formats.table`.
+/// Compares some formats of a mount's handover with their lines in `src/mount/formats.table`.
 /// Those types are private to many modules, so each module checks its own.
-pub(crate) fn check_handover(formats: &[(&str, Format)]) {
-    let table =
-        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/src/node/mount/formats.table"));
+pub fn check_handover(formats: &[(&str, Format)]) {
+    let table = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../mount/formats.table"));
     let table = table.expect("the table can be read");
     for format @ (name, current) in formats {
         let is_own = |line: &&str| name_in(line) == Some(name);
         let own: Vec<&str> = table.lines().filter(is_own).collect();
         assert!(
             broken(&own.join("\n"), std::slice::from_ref(format)).is_empty(),
-            "{name} no longer matches src/node/mount/formats.table.\n\
+            "{name} no longer matches src/mount/formats.table.\n\
              A released format must not change: see docs/internals/formats.md."
         );
         // Without this line, nothing would guard the newest variants after their release.
         let line = current.line(name, None);
         assert!(
             own.contains(&line.as_str()),
-            "add this line to src/node/mount/formats.table, under `level {}`:\n{line}",
+            "add this line to src/mount/formats.table, under `level {}`:\n{line}",
             Levels::OURS.newest
         );
     }
@@ -138,9 +138,7 @@ fn broken<'a>(released: &'a str, formats: &[(&str, Format)]) -> Vec<&'a str> {
 
 /// Returns the fingerprint of a type and the variants that it covers: all, or those within
 /// `limits`.
-pub(crate) fn fingerprint<T: Decode<()> + Encode + Debug>(
-    limits: Option<&Variants>,
-) -> (u32, Variants) {
+pub fn fingerprint<T: Decode<()> + Encode + Debug>(limits: Option<&Variants>) -> (u32, Variants) {
     let mut text = Vec::new();
     let mut seen = Variants::new();
     let mut open = VecDeque::from([BTreeMap::new()]);
@@ -167,7 +165,7 @@ pub(crate) fn fingerprint<T: Decode<()> + Encode + Debug>(
 }
 
 /// Returns one value of each variant of an enum.
-pub(crate) fn variants<T: Decode<()>>() -> Vec<T> {
+pub fn variants<T: Decode<()>>() -> Vec<T> {
     let (_, count) = enum_at::<T>(&BTreeMap::new(), 0, size_of::<u32>()).expect("it is an enum");
     (0..count).map(|variant| sample([(0, variant)].into()).0).collect()
 }
@@ -276,7 +274,7 @@ mod tests {
         ];
         let mut found = Vec::from(types);
         found.push(("a frame", Format::Bytes(frame.to_bytes().into())));
-        check("wire/formats.table", &found);
+        check("protocol/wire/formats.table", &found);
     }
 
     #[test]

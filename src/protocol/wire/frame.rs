@@ -15,13 +15,13 @@
 use crate::types::limits::{FRAME_HEADER_MAX, FRAME_PAYLOAD_MAX};
 
 /// Bytes of a frame before its header.
-pub(crate) const PREFIX_BYTES: usize = 24;
+pub const PREFIX_BYTES: usize = 24;
 const MAGIC: [u8; 4] = *b"OKFR";
 const VERSION: u8 = 1;
 
 /// The type of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// A call; it will be answered.
     Request,
     /// The answer to the call with the same id.
@@ -32,7 +32,7 @@ pub(crate) enum Kind {
 
 /// The fixed part of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Prefix {
+pub struct Prefix {
     pub kind: Kind,
     /// The call that the frame belongs to.
     pub id: u64,
@@ -44,7 +44,7 @@ pub(crate) struct Prefix {
 
 /// The received bytes are not a valid frame, so the connection must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum FrameError {
+pub enum FrameError {
     #[error("received data that is not an OkapiFS frame: another program is using this port")]
     Garbage,
     /// The header or the payload exceeds its size limit.
@@ -54,7 +54,7 @@ pub(crate) enum FrameError {
 
 impl Prefix {
     /// Encodes the prefix for sending.
-    pub(crate) fn to_bytes(self) -> [u8; PREFIX_BYTES] {
+    pub fn to_bytes(self) -> [u8; PREFIX_BYTES] {
         let mut bytes = [0; PREFIX_BYTES];
         bytes[..4].copy_from_slice(&MAGIC);
         bytes[4] = match self.kind {
@@ -70,7 +70,7 @@ impl Prefix {
     }
 
     /// Reads what [`Self::to_bytes`] wrote.
-    pub(crate) fn from_bytes(bytes: &[u8; PREFIX_BYTES]) -> Result<Self, FrameError> {
+    pub fn from_bytes(bytes: &[u8; PREFIX_BYTES]) -> Result<Self, FrameError> {
         let (magic, rest) = bytes.split_at(4);
         let kind = match rest[0] {
             1 => Kind::Request,

@@ -17,11 +17,11 @@ use bincode::{Decode, Encode};
 use crate::types::{ClusterId, Incarnation, Levels, Timestamp};
 
 /// The maximum clock skew between the two ends of a connection.
-pub(crate) const CLOCKS_APART_MAX: Duration = Duration::from_secs(5 * 60);
+pub const CLOCKS_APART_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// The connecting process's first message.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct Hello {
+pub struct Hello {
     /// The levels that the sender supports.
     pub levels: Levels,
     /// The sender's cluster.
@@ -33,7 +33,7 @@ pub(crate) struct Hello {
 
 /// The accepting process's reply to a [`Hello`].
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum Welcome {
+pub enum Welcome {
     /// The handshake has succeeded.
     Accepted {
         /// The level that both ends use from now on.
@@ -58,6 +58,6 @@ pub(crate) enum Welcome {
 }
 
 /// Whether two clocks agree well enough.
-pub(crate) fn clocks_agree(ours: Timestamp, theirs: Timestamp) -> bool {
+pub fn clocks_agree(ours: Timestamp, theirs: Timestamp) -> bool {
     ours.seconds.abs_diff(theirs.seconds) <= CLOCKS_APART_MAX.as_secs()
 }

@@ -7,16 +7,16 @@ use bincode::{Decode, Encode};
 use crate::types::{Ino, VolumeId};
 
 /// The most stripes in one request.
-pub(crate) const STRIPES_MAX: usize = 1024;
+pub const STRIPES_MAX: usize = 1024;
 
 /// Where a search continues: a file, and the number of a window in it.
-pub(crate) type Cursor = (Ino, u64);
+pub type Cursor = (Ino, u64);
 
 /// Everything that must be removed before some stripes are deleted.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Holders {
     /// The files whose present content is in the stripes, including removed files that are open.
-    pub(crate) files: BTreeSet<Ino>,
+    pub files: BTreeSet<Ino>,
     /// The snapshots that show data in the stripes, by volume and name.
-    pub(crate) snapshots: BTreeSet<(VolumeId, String)>,
+    pub snapshots: BTreeSet<(VolumeId, String)>,
 }

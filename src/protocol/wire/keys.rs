@@ -17,7 +17,7 @@ pub struct Lent {
 
 /// Identifies one split of the master key into shares. Later splits compare as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Encode, Decode)]
-pub(crate) struct Dealing {
+pub struct Dealing {
     /// The term of the leader that split the key.
     pub term: u64,
     pub number: u64,
@@ -25,7 +25,7 @@ pub(crate) struct Dealing {
 
 /// One monitor's share of the master key.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct Part {
+pub struct Part {
     pub dealing: Dealing,
     /// The monitors that received a share of this split, in the order of the shares.
     pub holders: Vec<MonitorId>,
@@ -37,7 +37,7 @@ pub(crate) struct Part {
 /// The leader's instruction to a monitor about its key shares. The monitor replies with the shares
 /// that it holds afterwards.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum PartsOrder {
+pub enum PartsOrder {
     Tell,
     Keep(Part),
     DropBefore(Dealing),

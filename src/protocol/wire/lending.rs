@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::Epoch;
 
 /// The prefix of every lent server's name.
-pub(crate) const PREFIX: &str = "lent-";
+pub const PREFIX: &str = "lent-";
 
 /// A lent server's announcement to the monitors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -22,7 +22,7 @@ use bincode::{Decode, Encode};
 use crate::types::{Errno, Ino, LockRequest};
 
 /// The maximum number of waits in one request.
-pub(crate) const WAITS_MAX: usize = 512;
+pub const WAITS_MAX: usize = 512;
 
 /// A request to acquire or release a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
@@ -54,4 +54,4 @@ pub enum Awaited {
 }
 
 /// The file and the ticket of an abandoned wait.
-pub(crate) type Forgotten = (Ino, u64);
+pub type Forgotten = (Ino, u64);

@@ -7,20 +7,20 @@ use crate::types::{Attr, FileKind};
 
 /// The setuid, setgid and sticky bits. They are never deferred, because their meaning changes if a
 /// replay finds a different owner.
-pub(crate) const SPECIAL_BITS: u16 = 0o7000;
+pub const SPECIAL_BITS: u16 = 0o7000;
 
 /// Attribute changes that were unsaved when the session was lost.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct LostAttrs {
-    pub(crate) set: HeldAttrs,
+    pub set: HeldAttrs,
     /// The attributes that the monitors had at that time.
-    pub(crate) base: Attr,
+    pub base: Attr,
 }
 
 impl LostAttrs {
     /// Returns the changes that still apply once the file is held again. Attributes that other
     /// clients have set in the meantime are newer, and are kept.
-    pub(crate) fn replayed_over(&self, is: &Attr) -> HeldAttrs {
+    pub fn replayed_over(&self, is: &Attr) -> HeldAttrs {
         let (ours, was) = (self.set.changes, &self.base);
         // If the ctime has changed, another client may have set the mode or the owner to its
         // existing value, so the replay must not give anyone more access.
@@ -38,7 +38,7 @@ impl LostAttrs {
     }
 
     /// Returns true if the inode will have every attribute that was set once the replay is done.
-    pub(crate) fn survive_over(&self, is: &Attr) -> bool {
+    pub fn survive_over(&self, is: &Attr) -> bool {
         let mut replayed = is.clone();
         self.replayed_over(is).changes.apply_to(&mut replayed);
         self.are_in(&replayed)
@@ -46,7 +46,7 @@ impl LostAttrs {
 
     /// Returns true if the inode has every attribute that was set. Ignores times that change in
     /// ordinary use: the atime, and the mtime of a directory.
-    pub(crate) fn are_in(&self, is: &Attr) -> bool {
+    pub fn are_in(&self, is: &Attr) -> bool {
         let mut wanted = is.clone();
         self.set.changes.apply_to(&mut wanted);
         (wanted.mode, wanted.uid, wanted.gid) == (is.mode, is.uid, is.gid)

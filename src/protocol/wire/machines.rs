@@ -13,31 +13,31 @@ use super::registry::{Entry, FIRST_MACHINE, Facts, Registry};
 use crate::types::{MonitorRole, ServerState};
 
 /// The prefix that marks a machine's ID on the command line.
-pub(crate) const ID_PREFIX: &str = "id:";
+pub const ID_PREFIX: &str = "id:";
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Machine<'a> {
+pub struct Machine<'a> {
     /// The name of its client, or the address of members that run outside any node.
-    pub(crate) id: &'a str,
+    pub id: &'a str,
     /// The name in messages and tables.
-    pub(crate) name: &'a str,
+    pub name: &'a str,
     /// `pc` for the ID `pc-2`, if `pc` was taken and no agent has reported the host name.
     requested_name: Option<&'a str>,
     /// Its address without a port; empty if it has no server or monitor.
-    pub(crate) host: &'a str,
-    pub(crate) entry: Option<&'a Entry>,
+    pub host: &'a str,
+    pub entry: Option<&'a Entry>,
     /// Its servers, except lent ones, which are expected to be off at times.
-    pub(crate) servers: Vec<&'a ServerStatus>,
+    pub servers: Vec<&'a ServerStatus>,
     pub(crate) lent: Vec<&'a ServerStatus>,
-    pub(crate) monitors: Vec<&'a MonitorStatus>,
-    pub(crate) mounts: Vec<&'a ClientStatus>,
+    pub monitors: Vec<&'a MonitorStatus>,
+    pub mounts: Vec<&'a ClientStatus>,
     /// The members that may belong to another machine. A command removes them only if it names them
     /// explicitly.
-    pub(crate) doubtful: BTreeSet<&'a str>,
+    pub doubtful: BTreeSet<&'a str>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Liveness {
+pub enum Liveness {
     Running,
     /// No process responds, but the machine has only just fallen silent, or is allowed to be off.
     Unknown,
@@ -46,13 +46,13 @@ pub(crate) enum Liveness {
 }
 
 /// Returns the host of `host:port`.
-pub(crate) fn host(address: &str) -> &str {
+pub fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 /// Returns the failure domain, usually the host name, of each machine that has a domain to itself.
 /// Each item of `servers` is a server's machine, name and failure domain.
-pub(crate) fn machine_names<'a>(
+pub fn machine_names<'a>(
     servers: impl Iterator<Item = (&'a str, &'a str, &'a str)>,
 ) -> BTreeMap<&'a str, &'a str> {
     let (mut domains, mut hosts) = (BTreeMap::new(), BTreeMap::new());
@@ -179,11 +179,11 @@ impl<'a> Grouping<'a> {
 
 impl<'a> Machine<'a> {
     /// Returns all machines, including removed ones and clients that are switched off.
-    pub(crate) fn all(status: &'a Status, registry: &'a Registry) -> Vec<Self> {
+    pub fn all(status: &'a Status, registry: &'a Registry) -> Vec<Self> {
         Self::group(registry, &status.servers, &status.monitors, &status.clients)
     }
 
-    pub(crate) fn group(
+    pub fn group(
         registry: &'a Registry,
         servers: impl IntoIterator<Item = &'a ServerStatus>,
         monitors: impl IntoIterator<Item = &'a MonitorStatus>,
@@ -210,20 +210,20 @@ impl<'a> Machine<'a> {
 
     /// Returns true if the cluster relies on it: it has a server that is not lent, or a monitor
     /// that has run.
-    pub(crate) fn serves(&self) -> bool {
+    pub fn serves(&self) -> bool {
         !self.servers.is_empty() || self.monitors.iter().any(|one| !one.address.is_empty())
     }
 
     /// Returns its servers, including lent ones.
-    pub(crate) fn disks(&self) -> impl Iterator<Item = &'a ServerStatus> {
+    pub fn disks(&self) -> impl Iterator<Item = &'a ServerStatus> {
         self.servers.iter().chain(&self.lent).copied()
     }
 
-    pub(crate) fn has_member(&self, name: &str) -> bool {
+    pub fn has_member(&self, name: &str) -> bool {
         self.disks().any(|one| one.name == name) || self.monitors.iter().any(|one| one.name == name)
     }
 
-    pub(crate) fn facts(&self) -> Option<&'a Facts> {
+    pub fn facts(&self) -> Option<&'a Facts> {
         self.entry.map(|entry| &entry.facts)
     }
 
@@ -245,7 +245,7 @@ impl<'a> Machine<'a> {
     }
 
     /// Returns its ID, its name and its host names.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &'a str> {
+    pub fn names(&self) -> impl Iterator<Item = &'a str> {
         // A node's client configuration may have been copied to other hosts.
         let mounts = self.mounts.iter().filter(|_| !self.serves()).map(|mount| &*mount.host);
         [self.id, self.name]
@@ -256,13 +256,13 @@ impl<'a> Machine<'a> {
     }
 
     /// Returns every label by which a user may refer to this machine.
-    pub(crate) fn labels(&self) -> impl Iterator<Item = &'a str> {
+    pub fn labels(&self) -> impl Iterator<Item = &'a str> {
         let domains = self.disks().map(|one| &*one.domain);
         self.names().chain(self.addresses()).chain(domains).chain(self.former_labels())
     }
 
     /// Returns the argument for a command that selects this machine and no other.
-    pub(crate) fn selector(&self, all: &[Machine<'_>]) -> String {
+    pub fn selector(&self, all: &[Machine<'_>]) -> String {
         let mut others = all.iter().filter(|other| other.id != self.id);
         match others.any(|other| other.labels().any(|label| label == self.name)) {
             true => format!("{ID_PREFIX}{}", self.id),
@@ -270,7 +270,7 @@ impl<'a> Machine<'a> {
         }
     }
 
-    pub(crate) fn liveness(&self) -> Liveness {
+    pub fn liveness(&self) -> Liveness {
         let is = |flag: fn(&Entry) -> bool| self.entry.is_some_and(flag);
         let lends = self.lent.iter().any(|one| one.state == ServerState::Up);
         let is_dead = match self.serves() {
@@ -287,27 +287,27 @@ impl<'a> Machine<'a> {
     }
 
     /// Returns the states of its servers and monitors.
-    pub(crate) fn states(&self) -> impl Iterator<Item = ServerState> {
+    pub fn states(&self) -> impl Iterator<Item = ServerState> {
         let servers = self.servers.iter().map(|one| one.state);
         servers.chain(self.monitors.iter().map(|one| one.state))
     }
 
-    pub(crate) fn is_up(&self) -> bool {
+    pub fn is_up(&self) -> bool {
         self.states().any(|state| state == ServerState::Up)
     }
 
-    pub(crate) fn voters(&self) -> impl Iterator<Item = &'a MonitorStatus> {
+    pub fn voters(&self) -> impl Iterator<Item = &'a MonitorStatus> {
         self.monitors.iter().copied().filter(|one| one.role != MonitorRole::Learner)
     }
 
     /// Returns true if it runs, has no monitor, and is not being retired or repaired.
-    pub(crate) fn is_free_for_monitor(&self) -> bool {
+    pub fn is_free_for_monitor(&self) -> bool {
         self.monitors.is_empty() && self.servers.iter().any(|one| one.is_in_service())
     }
 }
 
-#[cfg(test)]
-pub(crate) mod samples {
+#[cfg(any(test, feature = "testing"))]
+pub mod samples {
     //! Members for tests. Machine `N` is called `hostN` and has the address `192.0.2.N`.
 
     use super::*;
@@ -317,7 +317,7 @@ pub(crate) mod samples {
     use crate::wire::admin::{StatusWidth, StripesStatus};
     use crate::wire::servers::Scrubbed;
 
-    pub(crate) fn server(name: &str, machine: u8) -> ServerStatus {
+    pub fn server(name: &str, machine: u8) -> ServerStatus {
         ServerStatus {
             id: ServerId(machine.into()),
             name: name.to_owned(),
@@ -339,7 +339,7 @@ pub(crate) mod samples {
         }
     }
 
-    pub(crate) fn monitor(name: &str, machine: u8) -> MonitorStatus {
+    pub fn monitor(name: &str, machine: u8) -> MonitorStatus {
         MonitorStatus {
             id: MonitorId(1),
             name: name.to_owned(),
@@ -355,7 +355,7 @@ pub(crate) mod samples {
     }
 
     /// Records these members for each machine.
-    pub(crate) fn registry(machines: &[(&str, &[&str])]) -> Registry {
+    pub fn registry(machines: &[(&str, &[&str])]) -> Registry {
         let entry = |(id, members): &(&str, &[&str])| {
             let members = members.iter().map(|name| (*name).to_owned()).collect();
             let facts = Facts { members, ..Facts::default() };
@@ -365,7 +365,7 @@ pub(crate) mod samples {
     }
 
     /// A healthy cluster as `init` and `join` make it: the first three machines have monitors.
-    pub(crate) fn cluster(machines: u8) -> Status {
+    pub fn cluster(machines: u8) -> Status {
         let name = |role: &str, machine| match machine {
             1 => format!("{role}-1"),
             _ => format!("{role}-host{machine}"),

@@ -223,7 +223,7 @@ pub struct TakeOver {
 
 /// The bits of the nonce that are equal in all sessions of one mount. A [`ClientInfo`] cannot
 /// identify a mount, because a later mount can have the same process ID and mountpoint.
-pub(crate) const NONCE_MOUNT_BITS: u128 = u128::MAX << 64;
+pub const NONCE_MOUNT_BITS: u128 = u128::MAX << 64;
 
 /// The maximum number of mutations or queries in one request.
 pub const MUTATIONS_MAX: usize = 512;
@@ -408,15 +408,15 @@ impl Absence {
     /// The text of [`Self::Failing`] for a server whose own disk may well be intact.
     const NODE_DISK_FAILURE: &str = "the disk with the node directory has failed";
 
-    pub(crate) fn node_disk_failure() -> Self {
+    pub fn node_disk_failure() -> Self {
         Self::Failing(Self::NODE_DISK_FAILURE.to_owned())
     }
 
-    pub(crate) fn disk_failure(why: impl std::fmt::Display) -> Self {
+    pub fn disk_failure(why: impl std::fmt::Display) -> Self {
         Self::Failing(format!("{}{why}", Self::DISK_FAILURE))
     }
 
-    pub(crate) fn is_disk_failure(&self) -> bool {
+    pub fn is_disk_failure(&self) -> bool {
         matches!(self, Self::Failing(why) if why.starts_with(Self::DISK_FAILURE))
     }
 }
@@ -451,7 +451,7 @@ pub struct ClientInfo {
 
 impl ClientInfo {
     /// Returns true if both are the same process, or one was started after the other had crashed.
-    pub(crate) fn is_same_mount(&self, other: &Self) -> bool {
+    pub fn is_same_mount(&self, other: &Self) -> bool {
         *self == Self { pid: self.pid, ..other.clone() }
     }
 

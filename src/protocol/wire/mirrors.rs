@@ -9,20 +9,20 @@ use bincode::{Decode, Encode};
 use crate::types::Ino;
 
 /// The name of a temporary snapshot begins with this character, and no other name does.
-pub(crate) const TEMPORARY: char = '_';
+pub const TEMPORARY: char = '_';
 
-pub(crate) const TOO_MANY_SNAPSHOTS: &str =
+pub const TOO_MANY_SNAPSHOTS: &str =
     "`okapifs diff` and `okapifs mirror` have made too many snapshots: try again in ten minutes";
 
 /// The beginning of the refusal to change another client's record.
-pub(crate) const OF_ANOTHER_MACHINE: &str = "another machine has recorded this mirror";
+pub const OF_ANOTHER_MACHINE: &str = "another machine has recorded this mirror";
 
 /// Follows the name of a mount in the answer to [`Request::Snapshot`], if that mount is connected
 /// but may not have saved its writes.
-pub(crate) const STALLED: &str = " (its writes are waiting)";
+pub const STALLED: &str = " (its writes are waiting)";
 
 /// The maximum length of each string in a [`Mirror`], in bytes.
-pub(crate) const TEXT_BYTES_MAX: usize = 1024;
+pub const TEXT_BYTES_MAX: usize = 1024;
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Request {
@@ -65,12 +65,12 @@ pub struct Mirror {
 
 impl Mirror {
     /// Returns true if it has a schedule, and no complete copy from the last two periods.
-    pub(crate) fn is_overdue(&self, now: i64) -> bool {
+    pub fn is_overdue(&self, now: i64) -> bool {
         let age_s = now.saturating_sub(self.copied.unwrap_or(self.created)).max(0);
         self.every_s > 0 && age_s.cast_unsigned() > self.every_s.saturating_mul(2)
     }
 
-    pub(crate) fn is_at(&self, host: &str, destination: &str) -> bool {
+    pub fn is_at(&self, host: &str, destination: &str) -> bool {
         self.host == host && self.destination == destination
     }
 }

@@ -20,43 +20,43 @@
 
 #![allow(missing_docs, reason = "a field that its name and type explain needs no sentence")]
 
-pub(crate) mod activity;
+pub mod activity;
 pub mod admin;
-pub(crate) mod agent;
-pub(crate) mod backup;
-pub(crate) mod claims;
+pub mod agent;
+pub mod backup;
+pub mod claims;
 mod codec;
-pub(crate) mod compaction;
-pub(crate) mod containers;
+pub mod compaction;
+pub mod containers;
 pub mod deferred_ops;
-pub(crate) mod events;
-pub(crate) mod feed;
-#[cfg(test)]
-pub(crate) mod formats;
-pub(crate) mod frame;
-pub(crate) mod hello;
-pub(crate) mod holders;
+pub mod events;
+pub mod feed;
+#[cfg(any(test, feature = "testing"))]
+pub mod formats;
+pub mod frame;
+pub mod hello;
+pub mod holders;
 pub mod keys;
 pub mod leases;
 pub mod lending;
-pub(crate) mod locks;
+pub mod locks;
 pub mod lost_attrs;
-pub(crate) mod machines;
+pub mod machines;
 pub mod metadata;
-pub(crate) mod mirrors;
+pub mod mirrors;
 pub mod mutations;
 mod op_properties;
-pub(crate) mod path;
-pub(crate) mod peers;
+pub mod path;
+pub mod peers;
 pub mod queries;
-pub(crate) mod recovery;
-pub(crate) mod registry;
-pub(crate) mod retention;
-pub(crate) mod scan;
+pub mod recovery;
+pub mod registry;
+pub mod retention;
+pub mod scan;
 pub mod servers;
 pub mod shards;
-pub(crate) mod survey;
-pub(crate) mod trust;
+pub mod survey;
+pub mod trust;
 
 pub use codec::{DecodeError, decode, encode, encode_behind, try_encode};
-pub(crate) use codec::{decode_unbounded, encode_unbounded};
+pub use codec::{decode_unbounded, encode_unbounded};

@@ -238,14 +238,14 @@ pub struct Create {
 }
 
 impl Create {
-    pub(crate) fn wants_delegation(&self) -> bool {
+    pub fn wants_delegation(&self) -> bool {
         self.open && self.kind == FileKind::Directory
     }
 
     /// Returns the new inode's attributes, before the umask and ACLs are applied. Clients show the
     /// inode before the monitors have created it, so both use this function. In a setgid directory,
     /// the inode inherits the group, and a subdirectory also inherits the bit.
-    pub(crate) fn attr(&self, parent: &Attr, time: Timestamp) -> Attr {
+    pub fn attr(&self, parent: &Attr, time: Timestamp) -> Attr {
         const SETGID: u16 = 0o2000;
         let inherits = parent.mode & SETGID != 0;
         let is_directory = self.kind == FileKind::Directory;
@@ -273,7 +273,7 @@ impl Create {
     }
 
     /// Rejects a request that would be invalid in any directory.
-    pub(crate) fn check(&self, is_sealed: bool) -> Result<(), Errno> {
+    pub fn check(&self, is_sealed: bool) -> Result<(), Errno> {
         check_name(&self.name)?;
         let target_fits = match self.kind {
             FileKind::Symlink => {
@@ -289,12 +289,12 @@ impl Create {
 }
 
 /// Returns true if the name is too long for any directory, even one with encrypted names.
-pub(crate) fn is_too_long(name: &[u8]) -> bool {
+pub fn is_too_long(name: &[u8]) -> bool {
     name.len() > limits::NAME_MAX && !sealed::is_name(name)
 }
 
 /// Rejects a name that is not valid for a directory entry.
-pub(crate) fn check_name(name: &[u8]) -> Result<(), Errno> {
+pub fn check_name(name: &[u8]) -> Result<(), Errno> {
     if is_too_long(name) {
         return Err(Errno::NameTooLong);
     }
@@ -363,14 +363,14 @@ pub struct Whiteout {
 
 impl RenameMode {
     /// Returns true if an entry that has the new name is removed.
-    pub(crate) fn replaces(self) -> bool {
+    pub fn replaces(self) -> bool {
         matches!(self, Self::Replace | Self::Whiteout(Whiteout { replaces: true, .. }))
     }
 }
 
 impl Rename {
     /// Returns the creation of the whiteout that this rename leaves.
-    pub(crate) fn whiteout(&self) -> Option<Create> {
+    pub fn whiteout(&self) -> Option<Create> {
         let RenameMode::Whiteout(Whiteout { ino, uid, gid, .. }) = self.mode else { return None };
         let (parent, name, kind) = (self.parent, self.name.clone(), FileKind::CharDevice);
         Some(Create {
@@ -405,7 +405,7 @@ pub struct AttrChanges {
 }
 
 impl AttrChanges {
-    pub(crate) fn apply_to(&self, attr: &mut Attr) {
+    pub fn apply_to(&self, attr: &mut Attr) {
         attr.mode = self.mode.map_or(attr.mode, |mode| mode & 0o7777);
         attr.uid = self.uid.unwrap_or(attr.uid);
         attr.gid = self.gid.unwrap_or(attr.gid);
@@ -425,7 +425,7 @@ pub struct HeldAttrs {
 }
 
 impl HeldAttrs {
-    pub(crate) fn apply_to(&self, attr: &mut Attr) {
+    pub fn apply_to(&self, attr: &mut Attr) {
         self.changes.apply_to(attr);
         attr.ctime = attr.ctime.max(self.ctime);
     }
@@ -563,7 +563,7 @@ pub enum Reply {
 
 impl Reply {
     /// Returns false for a commit of which a piece was refused.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         let Self::Committed(outcomes) = self else { return true };
         outcomes.iter().all(|outcome| matches!(outcome, PieceOutcome::Accepted { .. }))
     }
@@ -581,7 +581,7 @@ pub struct Removed {
 
 impl Removed {
     /// Returns true if no other client can read the file any more.
-    pub(crate) fn is_gone(&self) -> bool {
+    pub fn is_gone(&self) -> bool {
         self.attr.nlink == 0 && !self.open_elsewhere
     }
 }

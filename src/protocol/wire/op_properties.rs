@@ -16,7 +16,7 @@ use crate::types::{Ino, LockRequest};
 impl Op {
     /// Returns the names that this operation creates, removes or replaces, each with its directory.
     /// The names in deferred operations are not included.
-    pub(crate) fn names(&self) -> Vec<(Ino, &[u8])> {
+    pub fn names(&self) -> Vec<(Ino, &[u8])> {
         match self {
             Self::Create(Create { parent, name, .. })
             | Self::Link { parent, name, .. }
@@ -63,7 +63,7 @@ impl Op {
 
     /// Returns true if this operation removes or renames a directory entry. Deferred operations do
     /// not count.
-    pub(crate) fn removes_name(&self) -> bool {
+    pub fn removes_name(&self) -> bool {
         match self {
             Self::Unlink { .. } | Self::Rmdir { .. } | Self::Rename(_) => true,
             Self::Create(_)
@@ -105,7 +105,7 @@ impl Op {
     }
 
     /// Returns the bytes of its file that a truncation or a hole punch discards.
-    pub(crate) fn discarded_range(&self) -> Option<Range<u64>> {
+    pub fn discarded_range(&self) -> Option<Range<u64>> {
         match *self {
             Self::Truncate { size, .. } => Some(size..u64::MAX),
             Self::Punch { offset, length, .. } => Some(offset..offset.saturating_add(length)),
@@ -149,7 +149,7 @@ impl Op {
     }
 
     /// Returns the existing directory whose delegation this operation requests.
-    pub(crate) fn wanted_directory(&self) -> Option<Ino> {
+    pub fn wanted_directory(&self) -> Option<Ino> {
         match *self {
             Self::Hold { dir } | Self::HoldAttrs { dir } => Some(dir),
             Self::Create(_)
@@ -192,13 +192,13 @@ impl Op {
     }
 
     /// Returns the request if this operation takes a lock, as opposed to releasing one.
-    pub(crate) fn new_lock(&self) -> Option<&LockRequest> {
+    pub fn new_lock(&self) -> Option<&LockRequest> {
         let Self::Lock(SetLock { request, .. }) = self else { return None };
         request.mode.map(|_| request)
     }
 
     /// Returns the files to which a commit or a clone gives new content.
-    pub(crate) fn written(&self) -> Vec<Ino> {
+    pub fn written(&self) -> Vec<Ino> {
         match self {
             Self::Commit(commit) => commit.pieces.iter().map(|piece| piece.piece.ino).collect(),
             Self::Clone(range)

@@ -21,6 +21,6 @@ pub struct Component {
 }
 
 /// Joins the names into a relative path.
-pub(crate) fn joined(path: &[Component]) -> PathBuf {
+pub fn joined(path: &[Component]) -> PathBuf {
     path.iter().map(|component| OsStr::from_bytes(&component.name)).collect()
 }

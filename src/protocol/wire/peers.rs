@@ -23,7 +23,7 @@ use crate::types::{DiskRoom, MonitorId, OpSeq, Position, Program, VolumeId};
 
 /// A call from one monitor to another.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum Request {
+pub enum Request {
     /// A Raft message between two members. Answered by [`Response::Raft`].
     Raft {
         /// The sender.
@@ -74,7 +74,7 @@ pub(crate) enum Request {
 
 /// Identifies the original caller of a forwarded request.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct Forward {
+pub struct Forward {
     /// The caller's number, unique on this connection.
     pub origin: u64,
     /// The identity in the caller's certificate: `<name>.<role>.<cluster>.okapifs`.
@@ -83,7 +83,7 @@ pub(crate) struct Forward {
 
 /// The answer to a [`Request`].
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum Response {
+pub enum Response {
     /// The answer, an encoded [`super::metadata::Response`], is the payload of this frame.
     Forwarded,
     /// The request has succeeded.
@@ -135,7 +135,7 @@ pub(crate) enum Response {
 
 /// The result of a monitor's ping to a storage server.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum Echo {
+pub enum Echo {
     Answered,
     /// The server has answered that its disk is failing or dead.
     BadDisk,
@@ -161,11 +161,11 @@ pub struct Profile {
 }
 
 /// No monitor has this id.
-pub(crate) const NOBODY: u64 = u64::MAX;
+pub const NOBODY: u64 = u64::MAX;
 
 /// A member's vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct Vote {
+pub struct Vote {
     pub term: u64,
     /// The candidate; [`NOBODY`] before the member has voted.
     pub leader: u64,
@@ -175,7 +175,7 @@ pub(crate) struct Vote {
 
 /// An entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct Entry {
+pub struct Entry {
     pub position: Position,
     /// The entry's content, encoded as in the log.
     pub body: Vec<u8>,
@@ -183,7 +183,7 @@ pub(crate) struct Entry {
 
 /// A Raft request.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum Ask {
+pub enum Ask {
     /// Append `entries` after `previous`. Answered by [`Answer::Appended`].
     Append {
         /// The vote that makes the sender the leader.
@@ -220,7 +220,7 @@ pub(crate) enum Ask {
 
 /// The message with which a leader shows that it is alive.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct Heartbeat {
+pub struct Heartbeat {
     pub term: u64,
     /// An entry whose state hash the leader wants to know.
     pub check: Option<u64>,
@@ -231,7 +231,7 @@ pub(crate) struct Heartbeat {
 
 /// The hash of the state after an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct StateHash {
+pub struct StateHash {
     /// The entry's index in the log.
     pub index: u64,
     pub hash: u64,
@@ -239,7 +239,7 @@ pub(crate) struct StateHash {
 
 /// One chunk of a Raft snapshot, which consists of all key-value pairs in key order.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct Chunk {
+pub struct Chunk {
     /// The vote that makes the sender the leader.
     pub vote: Vote,
     /// Identifies the transfer that this chunk belongs to.
@@ -254,7 +254,7 @@ pub(crate) struct Chunk {
 
 /// The description of a Raft snapshot, sent with its last chunk.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct StateEnd {
+pub struct StateEnd {
     /// The last entry that it covers.
     pub applied: Position,
     /// The members at that entry, encoded as in the state.
@@ -265,7 +265,7 @@ pub(crate) struct StateEnd {
 
 /// The answer to an [`Ask`].
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum Answer {
+pub enum Answer {
     Appended(Appended),
     Voted {
         /// The voter's vote after it has handled the request.
@@ -298,7 +298,7 @@ pub(crate) enum Answer {
 
 /// The result of an [`Ask::Append`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum Appended {
+pub enum Appended {
     /// All the entries are durable.
     Done,
     /// This member's log does not match at `previous`.
@@ -309,7 +309,7 @@ pub(crate) enum Appended {
 
 /// The result of an [`Ask::Chunk`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum Spooled {
+pub enum Spooled {
     /// The chunk was stored: send the next one.
     More,
     /// The chunk does not continue the data received so far: restart the transfer.
@@ -323,7 +323,7 @@ pub(crate) enum Spooled {
 
 /// A notice from the leader, which a follower relays to one of its callers.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct Notice {
+pub struct Notice {
     /// The caller that should receive the notice.
     pub origin: u64,
     /// An encoded [`super::metadata::Notice`], to be passed on as it is.

@@ -10,10 +10,10 @@ use crate::types::{OpSeq, Position, SignedNotice, Timestamp};
 
 /// The name in the monitor's certificate that `okapifs recover` issues for itself. Issuing
 /// such a certificate takes the authority's key.
-pub(crate) const OPERATOR: &str = "recovery";
+pub const OPERATOR: &str = "recovery";
 
 /// The records of a state that name its members, and say where it stands in the cluster's history.
-pub(crate) type Roster = Vec<(Vec<u8>, Vec<u8>)>;
+pub type Roster = Vec<(Vec<u8>, Vec<u8>)>;
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Request {

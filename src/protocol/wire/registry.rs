@@ -10,15 +10,15 @@ use bincode::{Decode, Encode};
 use crate::types::{ServerId, TokenHash};
 
 /// The ID of the machine that created the cluster.
-pub(crate) const FIRST_MACHINE: &str = "admin";
+pub const FIRST_MACHINE: &str = "admin";
 /// The name of the first machine's agent. Every other agent has the name of its machine.
 const FIRST_AGENT: &str = "agent";
 
-pub(crate) fn machine_of_agent(agent: &str) -> &str {
+pub fn machine_of_agent(agent: &str) -> &str {
     if agent == FIRST_AGENT { FIRST_MACHINE } else { agent }
 }
 
-pub(crate) fn agent_of_machine(machine: &str) -> &str {
+pub fn agent_of_machine(machine: &str) -> &str {
     if machine == FIRST_MACHINE { FIRST_AGENT } else { machine }
 }
 

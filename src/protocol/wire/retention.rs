@@ -11,20 +11,20 @@ use crate::types::VolumeId;
 /// The protection of one volume.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Protection {
-    pub(crate) volume: VolumeId,
+    pub volume: VolumeId,
     /// How long each daily snapshot is protected.
-    pub(crate) days: u32,
+    pub days: u32,
     /// The names of the protected snapshots, oldest first, each with the seconds that it has left.
-    pub(crate) snapshots: Vec<(String, u64)>,
+    pub snapshots: Vec<(String, u64)>,
     /// The postponed changes, each with the seconds until it takes effect.
-    pub(crate) pending: Vec<(Weakening, u64)>,
+    pub pending: Vec<(Weakening, u64)>,
     /// How many more monitors would have to vote to lift the protection.
-    pub(crate) votes_missing: u64,
+    pub votes_missing: u64,
 }
 
 /// A change that a protected volume postpones for the length of its period.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) enum Weakening {
+pub enum Weakening {
     /// A shorter period, in days; 0 ends the protection.
     Period(u32),
     HistoryOff,
@@ -34,7 +34,7 @@ pub(crate) enum Weakening {
 
 impl Weakening {
     /// Returns true if both change the same setting.
-    pub(crate) fn is_like(self, other: Self) -> bool {
+    pub fn is_like(self, other: Self) -> bool {
         discriminant(&self) == discriminant(&other)
     }
 }
@@ -52,7 +52,7 @@ impl fmt::Display for Weakening {
 }
 
 /// Formats the time left on a timer, rounded up: `5 hours`, `7 days`.
-pub(crate) fn time_left(seconds: u64) -> String {
+pub fn time_left(seconds: u64) -> String {
     match seconds.div_ceil(3600) {
         hours @ ..48 => counted(hours, "hour"),
         hours => counted(hours.div_ceil(24), "day"),

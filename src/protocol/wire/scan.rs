@@ -10,7 +10,7 @@ const PREFIX: &str = "it is still scanning the disk (";
 /// The stages of a scan, in their order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum ScanStage {
+pub enum ScanStage {
     /// Reads the pack segments.
     Packs,
     /// Lists the directories of the large shards.
@@ -25,19 +25,19 @@ pub(crate) enum ScanStage {
 
 /// The progress of a scan. The numbers refer to its current stage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct ScanProgress {
-    pub(crate) stage: ScanStage,
-    pub(crate) done: u64,
-    pub(crate) total: u64,
+pub struct ScanProgress {
+    pub stage: ScanStage,
+    pub done: u64,
+    pub total: u64,
     /// `None` until the stage's rate is known.
-    pub(crate) seconds_left: Option<u64>,
+    pub seconds_left: Option<u64>,
 }
 
 impl ScanStage {
     const ALL: [Self; 5] = [Self::Packs, Self::Directories, Self::Cache, Self::Sample, Self::Heads];
 
     /// Names the things that the stage counts.
-    pub(crate) fn unit(self) -> &'static str {
+    pub fn unit(self) -> &'static str {
         match self {
             Self::Packs => "packs",
             Self::Directories => "directories",
@@ -49,14 +49,14 @@ impl ScanStage {
 }
 
 impl ScanProgress {
-    pub(crate) fn to_trouble(self) -> String {
+    pub fn to_trouble(self) -> String {
         let Self { stage, done, total, seconds_left } = self;
         let left = seconds_left.map(|left| format!(", {left} s left")).unwrap_or_default();
         format!("{PREFIX}{done} of {total} {}{left})", stage.unit())
     }
 
     /// Returns the progress in a server's `trouble`, or `None` if that is a disk's failure.
-    pub(crate) fn from_trouble(trouble: &str) -> Option<Self> {
+    pub fn from_trouble(trouble: &str) -> Option<Self> {
         let text = trouble.strip_prefix(PREFIX)?.strip_suffix(')')?;
         let (counts, seconds_left) = match text.split_once(", ") {
             Some((counts, left)) => (counts, Some(left.strip_suffix(" s left")?.parse().ok()?)),

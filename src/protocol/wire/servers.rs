@@ -72,7 +72,7 @@ impl Drive {
 
     /// Reduces both texts to short lines of printable ASCII, because they come from firmware and
     /// end up in terminals and mail. Backticks would mark a command in the web UI.
-    pub(crate) fn into_plain_text(self) -> Self {
+    pub fn into_plain_text(self) -> Self {
         let plain = |text: String| {
             let words = text.split(|c: char| !c.is_ascii_graphic() || c == '`');
             let mut line = Vec::from_iter(words.filter(|word| !word.is_empty())).join(" ");

@@ -15,14 +15,14 @@ use crate::types::{FileKind, Ino, OpSeq, Timestamp, VolumeId};
 /// The prefix of the attribute that carries a survey. The monitors do not check a user's
 /// permissions, so it is in the namespace `trusted`, which the kernel restricts to root outside
 /// unprivileged containers.
-pub(crate) const ATTRIBUTE: &str = "trusted.okapifs.survey.";
+pub const ATTRIBUTE: &str = "trusted.okapifs.survey.";
 
 /// The real inode number of a file in a snapshot. Unlike `user.okapifs.version`, the kernel allows
 /// it on any kind of file.
-pub(crate) const INODE_ATTRIBUTE: &str = "trusted.okapifs.ino";
+pub const INODE_ATTRIBUTE: &str = "trusted.okapifs.ino";
 
 /// The largest encoded page, which is the largest value of an extended attribute.
-pub(crate) const PAGE_BYTES_MAX: usize = 64 << 10;
+pub const PAGE_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Survey {
@@ -159,7 +159,7 @@ impl std::ops::AddAssign for Total {
 
 impl Survey {
     /// Returns the directory that limits what the survey reveals.
-    pub(crate) fn scope(self) -> Ino {
+    pub fn scope(self) -> Ino {
         match self {
             Self::Volumes { top }
             | Self::Changed { top, .. }
@@ -170,7 +170,7 @@ impl Survey {
     }
 
     /// Returns the snapshots that it reads. A survey without any reads the present.
-    pub(crate) fn snapshots(self) -> Vec<SnapshotId> {
+    pub fn snapshots(self) -> Vec<SnapshotId> {
         match self {
             Self::Changed { from, to, .. } => vec![from, SnapshotId { op: to, ..from }],
             Self::Entries { from, to, .. } => from.into_iter().chain(to).collect(),
@@ -184,7 +184,7 @@ impl Survey {
 }
 
 impl Row {
-    pub(crate) fn name_mut(&mut self) -> Option<&mut Name> {
+    pub fn name_mut(&mut self) -> Option<&mut Name> {
         match self {
             Self::Entry { name, .. } | Self::Name(name) | Self::Directory { name, .. } => {
                 Some(name)

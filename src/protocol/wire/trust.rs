@@ -62,12 +62,12 @@ pub struct Readmit {
 }
 
 /// Returns the name of a node's server.
-pub(crate) fn server_name(node: &str) -> String {
+pub fn server_name(node: &str) -> String {
     format!("server-{node}")
 }
 
 /// Returns the name of a node's monitor.
-pub(crate) fn monitor_name(node: &str) -> String {
+pub fn monitor_name(node: &str) -> String {
     format!("monitor-{node}")
 }
 
@@ -170,9 +170,9 @@ pub enum Request {
 }
 
 /// The lifetime of a token that is valid until it is revoked.
-pub(crate) const FOREVER_S: u64 = u64::MAX;
+pub const FOREVER_S: u64 = u64::MAX;
 /// When such a token expires, in seconds since 1970.
-pub(crate) const NEVER_S: i64 = i64::MAX;
+pub const NEVER_S: i64 = i64::MAX;
 
 /// The later additions to [`TokenGrant`], whose format is fixed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]

@@ -13,12 +13,12 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use super::files::{PUBLIC, remove_if_exists, update_atomic};
 use super::rpc::{CallError, ConnectError, Connection};
-use crate::crypto::{Credentials, Role};
-use crate::types::{Incarnation, SignedNotice};
-use crate::wire::recovery::{Request, Response};
-use crate::wire::{decode, encode, metadata, peers, shards};
+use crate::system::files::{PUBLIC, remove_if_exists, update_atomic};
+use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::{Incarnation, SignedNotice};
+use okapifs_protocol::wire::recovery::{Request, Response};
+use okapifs_protocol::wire::{decode, encode, metadata, peers, shards};
 
 const FILE: &str = "recovery";
 
@@ -27,7 +27,7 @@ const VERSION: u8 = 1;
 
 /// Why a member gave no useful answer.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum AskError {
+pub enum AskError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error(transparent)]
@@ -54,7 +54,7 @@ pub(crate) fn reload(credentials: &Credentials) {
 
 /// Follows a notice that retires the member's present group, after making it durable. Does nothing
 /// with any other notice.
-pub(crate) fn adopt(credentials: &Credentials, signed: &SignedNotice) -> io::Result<()> {
+pub fn adopt(credentials: &Credentials, signed: &SignedNotice) -> io::Result<()> {
     let is_news =
         || signed.notice.supersedes(credentials.recovery().map(|one| one.notice).as_ref());
     if !is_news() || !credentials.trusts(signed) {
@@ -87,14 +87,14 @@ pub(crate) fn forget(dir: &Path) -> io::Result<()> {
 }
 
 /// A connection to a monitor or server of any incarnation.
-pub(crate) struct Contact {
+pub struct Contact {
     connection: Connection,
     caller: Role,
     callee: Role,
 }
 
 impl Contact {
-    pub(crate) async fn open(
+    pub async fn open(
         credentials: &Credentials,
         callee: Role,
         address: &str,
@@ -105,11 +105,7 @@ impl Contact {
         Ok(Self { connection, caller: credentials.identity().role, callee })
     }
 
-    pub(crate) async fn ask(
-        &self,
-        request: Request,
-        timeout: Duration,
-    ) -> Result<Response, AskError> {
+    pub async fn ask(&self, request: Request, timeout: Duration) -> Result<Response, AskError> {
         let call = async |header: Vec<u8>| self.connection.call(header, Vec::new(), timeout).await;
         let response = match (self.caller, self.callee) {
             (_, Role::Server) => {
@@ -137,7 +133,7 @@ impl Contact {
 }
 
 /// Shows a notice to the member at `address`, and returns the notice which that member has then.
-pub(crate) async fn compare(
+pub async fn compare(
     credentials: &Credentials,
     (callee, address): (Role, &str),
     ours: Option<SignedNotice>,

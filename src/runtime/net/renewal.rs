@@ -4,7 +4,7 @@
 //! A certificate is valid for 30 days. Halfway through, the process requests a new one over a
 //! separate connection on which it presents the current one. The monitors can therefore be down for
 //! two weeks before any certificate expires. A machine that was switched off for longer presents an
-//! expired certificate, which is accepted for this one request ([`crate::crypto::Peer`]), so a
+//! expired certificate, which is accepted for this one request ([`okapifs_protocol::crypto::Peer`]), so a
 //! cluster that was off for two months still starts. A certificate that is not valid yet, because a
 //! clock was ahead, is replaced in the same way.
 //!
@@ -21,10 +21,10 @@ use tokio::time::Instant;
 
 use super::credentials;
 use super::rpc::{CallError, ConnectError, Connection};
-use crate::crypto::{AuthorityError, Credentials, CredentialsError, Role};
-use crate::types::Incarnation;
-use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::{self, DecodeError};
+use okapifs_protocol::crypto::{AuthorityError, Credentials, CredentialsError, Role};
+use okapifs_protocol::types::Incarnation;
+use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
+use okapifs_protocol::wire::{self, DecodeError};
 
 /// The timeout for connecting to a monitor, and for its answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// Keeps the certificate of one directory valid.
-pub(crate) struct Renewal {
+pub struct Renewal {
     credentials: Credentials,
     dir: PathBuf,
     monitors: Vec<String>,
@@ -67,7 +67,7 @@ pub enum RenewError {
 impl RenewError {
     /// Returns true if the error is transient, so that a later retry may succeed without
     /// intervention.
-    pub(crate) fn may_pass(&self) -> bool {
+    pub fn may_pass(&self) -> bool {
         match self {
             Self::Connect(error) => error.may_pass(),
             Self::Call(_) | Self::Refused(Refusal::NoLeader) => true,
@@ -84,13 +84,13 @@ impl From<DecodeError> for RenewError {
 
 impl Renewal {
     /// Renews these credentials, which are in the files of `dir`, at these monitors (`host:port`).
-    pub(crate) fn new(credentials: Credentials, dir: PathBuf, monitors: Vec<String>) -> Self {
+    pub fn new(credentials: Credentials, dir: PathBuf, monitors: Vec<String>) -> Self {
         Self { credentials, dir, monitors }
     }
 
     /// Renews the certificate now if it is due. While the certificate is still valid, a failure is
     /// only logged.
-    pub(crate) async fn at_start(&self) -> Result<(), RenewError> {
+    pub async fn at_start(&self) -> Result<(), RenewError> {
         match self.if_due().await {
             Err(error) if self.is_valid() => {
                 log::warn!("this process's certificate is not renewed yet: {error}");
@@ -101,7 +101,7 @@ impl Renewal {
     }
 
     /// Like [`Self::at_start`], but keeps trying for `timeout` if the certificate is not valid.
-    pub(crate) async fn within(&self, timeout: Duration) -> Result<(), RenewError> {
+    pub async fn within(&self, timeout: Duration) -> Result<(), RenewError> {
         let deadline = Instant::now() + timeout;
         loop {
             match self.at_start().await {
@@ -113,7 +113,7 @@ impl Renewal {
     }
 
     /// Renews the certificate, if it is not valid, and keeps trying until that succeeds.
-    pub(crate) async fn until_valid(&self) {
+    pub async fn until_valid(&self) {
         let mut is_complaining = false;
         while let Err(error) = self.at_start().await {
             if !is_complaining {
@@ -128,7 +128,7 @@ impl Renewal {
 
     /// Renews the certificate whenever it is due, and never returns. `monitors` provides the
     /// current addresses, because all monitors may move within a month.
-    pub(crate) async fn keep(mut self, monitors: impl Fn() -> Vec<String>) {
+    pub async fn keep(mut self, monitors: impl Fn() -> Vec<String>) {
         let mut warned: Option<Instant> = None;
         loop {
             let failed_lately = warned.is_some_and(|at| at.elapsed() < RETRY_DELAY);

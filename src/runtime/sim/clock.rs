@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::env::clock::Clock;
-use crate::types::Timestamp;
+use crate::clock::Clock;
+use okapifs_protocol::types::Timestamp;
 
 const SECOND_NANOS: u32 = 1_000_000_000;
 

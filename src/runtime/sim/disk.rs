@@ -23,7 +23,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::disk_errors::{Call, DiskErrors};
-use crate::env::disk::{Access, DirItem, Disk, DiskFile, DiskSpace};
+use crate::disk::{Access, DirItem, Disk, DiskFile, DiskSpace};
 
 const SECTOR: usize = 512;
 const PAGE: usize = 4096;
@@ -164,12 +164,8 @@ impl SimDisk {
     /// Runs `work` while the reading calls with these numbers, counted from 0, fail with EIO. They
     /// are `open`, `length`, `inode`, `read`, and `list` of a directory that has entries. Returns
     /// `None` if `work` made too few calls for any to fail.
-    #[cfg(test)]
-    pub(crate) fn with_failing_reads<T>(
-        &self,
-        calls: Range<u64>,
-        work: impl FnOnce() -> T,
-    ) -> Option<T> {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn with_failing_reads<T>(&self, calls: Range<u64>, work: impl FnOnce() -> T) -> Option<T> {
         self.state.lock().reads = 0;
         self.state.lock().failing_reads = calls;
         let outcome = work();
@@ -227,26 +223,26 @@ impl SimDisk {
     }
 
     /// How many syncs of files there were since the disk was made.
-    #[cfg(test)]
-    pub(crate) fn syncs(&self) -> u64 {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn syncs(&self) -> u64 {
         self.state.lock().syncs
     }
 
     /// How many attempts to open a file there were since the disk was made.
-    #[cfg(test)]
-    pub(crate) fn opens(&self) -> u64 {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn opens(&self) -> u64 {
         self.state.lock().opens
     }
 
     /// How many bytes were read since the disk was made.
-    #[cfg(test)]
-    pub(crate) fn bytes_read(&self) -> u64 {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn bytes_read(&self) -> u64 {
         self.state.lock().bytes_read
     }
 
     /// Returns the path of a file that contains this text.
-    #[cfg(test)]
-    pub(crate) fn find(&self, text: &str) -> Option<String> {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn find(&self, text: &str) -> Option<String> {
         let state = self.state.lock();
         let has_text = |file: u64| String::from_utf8_lossy(&state.files[&file].seen).contains(text);
         state
@@ -258,11 +254,8 @@ impl SimDisk {
 
     /// Calls `find` with the path and the synced bytes of each file whose name is synced, in the
     /// order of their paths, until it returns a value.
-    #[cfg(test)]
-    pub(crate) fn find_durable<T>(
-        &self,
-        mut find: impl FnMut(&str, &[u8]) -> Option<T>,
-    ) -> Option<T> {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn find_durable<T>(&self, mut find: impl FnMut(&str, &[u8]) -> Option<T>) -> Option<T> {
         let state = self.state.lock();
         state
             .durable_names
@@ -272,8 +265,8 @@ impl SimDisk {
 
     /// Returns an independent disk with the same contents and unsynced changes, which does not
     /// fail.
-    #[cfg(test)]
-    pub(crate) fn copy(&self) -> Self {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn copy(&self) -> Self {
         let state = State {
             steps_left: None,
             failing_call: None,
@@ -300,8 +293,8 @@ impl SimDisk {
 
     /// Flips bits at random in the files of 4 KiB or more. Most are near the start of a file,
     /// because the rest of it may be unused.
-    #[cfg(test)]
-    pub(crate) fn rot(&self, random: &impl crate::env::random::Random, bits: usize) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn rot(&self, random: &impl crate::random::Random, bits: usize) {
         let length = |path: &String| {
             let state = self.state.lock();
             state.files[&state.names[path].expect("a file")].seen.len() as u64

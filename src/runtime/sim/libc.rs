@@ -1,18 +1,21 @@
 //! Replaces the C library's time, randomness and process ID on the simulator's thread.
 //!
 //! Hash maps, `select!`, TLS, certificates and openraft all ask the C library for these, and no
-//! trait of ours could reach them. So the test binary defines the functions itself, and the linker
-//! prefers them. On every other thread they call the C library's own.
+//! trait of ours could reach them. So a test binary defines the functions itself, with
+//! [`interpose_libc`](crate::interpose_libc), and the linker prefers them.
+//! On every other thread they call the C library's own.
+
+#![allow(clippy::missing_safety_doc, reason = "each function has the contract of the C library's")]
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_int, c_long, c_uint, c_void};
 use std::sync::atomic::{AtomicPtr, Ordering};
 use std::time::Duration;
 
-use libc::{clockid_t, pid_t, timespec};
+pub use libc::{clockid_t, pid_t, timespec};
 
 use super::SeededRandom;
-use crate::env::random::Random;
+use crate::random::Random;
 
 /// The time of day at which every simulation begins: 2030-01-01.
 const EPOCH: Duration = Duration::from_secs(1_893_456_000);
@@ -37,6 +40,41 @@ thread_local! {
 pub(crate) fn interpose(seed: u64) {
     RANDOM.set(Some(Box::leak(Box::new(SeededRandom::new(!seed)))));
     VIEW.set(Some(View::default()));
+    assert_eq!(
+        std::process::id(),
+        0,
+        "call `interpose_libc!()` in the lib.rs of this test's crate"
+    );
+}
+
+pub(crate) fn is_interposed() -> bool {
+    VIEW.get().is_some()
+}
+
+/// Defines the C library's functions. The crate must do so only under `cfg(test)`, because the
+/// program that the system tests run has this module too.
+#[macro_export]
+macro_rules! interpose_libc {
+    () => {
+        const _: () = {
+            use std::ffi::{c_int, c_long, c_uint, c_void};
+            use $crate::sim::libc::{self, clockid_t, pid_t, timespec};
+
+            $crate::interpose_libc!(clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int);
+            $crate::interpose_libc!(getpid() -> pid_t);
+            $crate::interpose_libc!(getrandom(to: *mut c_void, length: usize, flags: c_uint) -> isize);
+            $crate::interpose_libc!(syscall(
+                number: c_long, a: c_long, b: c_long, c: c_long, d: c_long, e: c_long, f: c_long
+            ) -> c_long);
+        };
+    };
+    ($name:ident($($argument:ident: $type:ty),*) -> $result:ty) => {
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn $name($($argument: $type),*) -> $result {
+            // SAFETY: the arguments are those of the C library's function.
+            unsafe { libc::$name($($argument),*) }
+        }
+    };
 }
 
 pub(super) fn show(view: View) {
@@ -60,8 +98,7 @@ fn resolve(address: &AtomicPtr<c_void>, name: &CStr) -> *mut c_void {
     address.load(Ordering::Relaxed)
 }
 
-#[unsafe(no_mangle)]
-unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
+pub unsafe fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
     type Original = unsafe extern "C" fn(clockid_t, *mut timespec) -> c_int;
     let Some(view) = VIEW.get() else {
         // SAFETY: this is the function's type, and the arguments are the caller's.
@@ -75,13 +112,11 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
     0
 }
 
-#[unsafe(no_mangle)]
-extern "C" fn getpid() -> pid_t {
+pub unsafe fn getpid() -> pid_t {
     VIEW.get().map_or_else(|| rustix::process::getpid().as_raw_nonzero().get(), |view| view.pid)
 }
 
-#[unsafe(no_mangle)]
-unsafe extern "C" fn getrandom(bytes: *mut c_void, length: usize, flags: c_uint) -> isize {
+pub unsafe fn getrandom(bytes: *mut c_void, length: usize, flags: c_uint) -> isize {
     let (bytes, length) = (bytes.expose_provenance() as c_long, length as c_long);
     // SAFETY: the arguments are the caller's.
     unsafe { syscall(libc::SYS_getrandom, bytes, length, flags.into(), 0, 0, 0) as isize }
@@ -89,8 +124,7 @@ unsafe extern "C" fn getrandom(bytes: *mut c_void, length: usize, flags: c_uint)
 
 /// ring and rand call getrandom(2) through this function. On Linux, variadic integer arguments are
 /// passed like fixed ones.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn syscall(
+pub unsafe fn syscall(
     number: c_long,
     a: c_long,
     b: c_long,

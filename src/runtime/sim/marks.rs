@@ -1,4 +1,4 @@
-//! The marks that [`sometimes!`](crate::env::sometimes) puts on paths in the code.
+//! The marks that [`sometimes!`](crate::sometimes) puts on paths in the code.
 //!
 //! A plan can have a fault strike at the moment when a process reaches a mark. A long search fails
 //! if it never reaches one of them, because the simulator then no longer tests that path.
@@ -10,54 +10,54 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Begins each line of a run's output that names a mark which it has reached.
-pub(crate) const REACHED: &str = "REACHED ";
-pub(crate) const LEADS: &str = "a monitor begins to lead";
-pub(crate) const UNFLUSHED: &str = "an entry is sent before its flush";
-pub(crate) const LEASE_EXPIRED: &str = "a proposal waits for a majority";
+pub const REACHED: &str = "REACHED ";
+pub const LEADS: &str = "a monitor begins to lead";
+pub const UNFLUSHED: &str = "an entry is sent before its flush";
+pub const LEASE_EXPIRED: &str = "a proposal waits for a majority";
 /// The marks before the two log entries that change the voters.
-pub(crate) const VOTERS_CHANGE: [&str; 2] =
+pub const VOTERS_CHANGE: [&str; 2] =
     ["the voters begin to change", "a joint membership is applied"];
 
-pub(crate) const MOVES_DOWN: &str = "shards move down";
-pub(crate) const REBUILT: &str = "a shard is rebuilt";
+pub const MOVES_DOWN: &str = "shards move down";
+pub const REBUILT: &str = "a shard is rebuilt";
 /// Saved plans contain this text, so it still says "recover" for a reconnect.
-pub(crate) const RECONNECTS: &str = "a mount begins to recover";
-pub(crate) const OLD_REPLIES: &str = "old replies are requested";
-pub(crate) const BORROWS_LOCKS: &str = "a mount borrows its locks";
-pub(crate) const KEEPS_LOCKS: &str = "a mount keeps its locks";
-pub(crate) const LOSES_LOCKS: &str = "a mount loses its locks";
-pub(crate) const DATA_REPLAYED: &str = "data is replayed";
-pub(crate) const DATA_PARKED: &str = "data is parked";
-pub(crate) const NAME_LOST: &str = "a name is lost";
-pub(crate) const BUFFERED: &str = "a write is buffered";
-pub(crate) const PLACED: &str = "a stripe is placed";
-pub(crate) const SENT: &str = "a change is sent";
-pub(crate) const CHAINED: &str = "a chain is sent";
+pub const RECONNECTS: &str = "a mount begins to recover";
+pub const OLD_REPLIES: &str = "old replies are requested";
+pub const BORROWS_LOCKS: &str = "a mount borrows its locks";
+pub const KEEPS_LOCKS: &str = "a mount keeps its locks";
+pub const LOSES_LOCKS: &str = "a mount loses its locks";
+pub const DATA_REPLAYED: &str = "data is replayed";
+pub const DATA_PARKED: &str = "data is parked";
+pub const NAME_LOST: &str = "a name is lost";
+pub const BUFFERED: &str = "a write is buffered";
+pub const PLACED: &str = "a stripe is placed";
+pub const SENT: &str = "a change is sent";
+pub const CHAINED: &str = "a chain is sent";
 
 /// The marks at which a mount has changes that the monitors have not stored yet.
-pub(crate) const UNSAVED: &[&str] =
+pub const UNSAVED: &[&str] =
     &[BUFFERED, PLACED, "a rename is deferred", "deferred operations are sent", CHAINED, SENT];
 
 /// The marks at which a mount requests, uses and returns a lock delegation.
-pub(crate) const LOCK_DELEGATION: &[&str] = &[
+pub const LOCK_DELEGATION: &[&str] = &[
     "a lock delegation is requested",
     "a lock is decided locally",
     "a lock delegation is returned",
 ];
 
 /// The marks that only a burst of chmod calls reaches.
-pub(crate) const CHMOD_BURST: &[&str] = &["a burst defers attributes"];
+pub const CHMOD_BURST: &[&str] = &["a burst defers attributes"];
 
-pub(crate) const ASKS_FOR_SPACE: &str = "a client asks whether space is being freed";
-pub(crate) const GIVES_WAY: &str = "history gives way";
+pub const ASKS_FOR_SPACE: &str = "a client asks whether space is being freed";
+pub const GIVES_WAY: &str = "history gives way";
 /// The marks that only a shortage of space reaches.
 const SHORTAGE: &[&str] = &[ASKS_FOR_SPACE, GIVES_WAY];
 
 /// No fault waits for this mark, which only shows that a check runs.
-pub(crate) const AUDITED: &str = "a journal is audited";
+pub const AUDITED: &str = "a journal is audited";
 
 /// All other marks.
-pub(crate) const MARKS: &[&str] = &[
+pub const MARKS: &[&str] = &[
     "a write waits for the backlog",
     "a write meets a ctime in the future",
     LEADS,
@@ -117,7 +117,7 @@ pub(crate) const MARKS: &[&str] = &[
 ];
 
 #[derive(Default)]
-pub(crate) struct Marks(Mutex<BTreeMap<&'static str, Mark>>);
+pub struct Marks(Mutex<BTreeMap<&'static str, Mark>>);
 
 #[derive(Default)]
 struct Mark {
@@ -130,7 +130,7 @@ struct Mark {
     waiting: Vec<oneshot::Sender<String>>,
 }
 
-pub(crate) fn all() -> impl Iterator<Item = &'static str> {
+pub fn all() -> impl Iterator<Item = &'static str> {
     [UNSAVED, LOCK_DELEGATION, CHMOD_BURST, SHORTAGE, MARKS]
         .into_iter()
         .flatten()
@@ -154,26 +154,26 @@ impl Marks {
     }
 
     /// Waits until a process reaches the mark, and returns the name of its machine.
-    pub(crate) async fn next(&self, name: &str) -> String {
+    pub async fn next(&self, name: &str) -> String {
         let (waiter, reached) = oneshot::channel();
         self.0.lock().entry(listed(name)).or_default().waiting.push(waiter);
         reached.await.expect("the world keeps the sender")
     }
 
-    pub(crate) fn count(&self, name: &str, machine: &str) -> u64 {
+    pub fn count(&self, name: &str, machine: &str) -> u64 {
         self.0.lock().get(name).and_then(|mark| mark.counts.get(machine).copied()).unwrap_or(0)
     }
 
-    pub(crate) fn time(&self, name: &str, machine: &str) -> Option<Instant> {
+    pub fn time(&self, name: &str, machine: &str) -> Option<Instant> {
         self.0.lock().get(name)?.times.get(machine).copied()
     }
 
-    pub(crate) fn last(&self, name: &str) -> Option<String> {
+    pub fn last(&self, name: &str) -> Option<String> {
         self.0.lock().get(name)?.last.clone()
     }
 
     #[allow(clippy::print_stdout, reason = "a run reports to the process that started it")]
-    pub(crate) fn print(&self) {
+    pub fn print(&self) {
         all().filter(|name| self.last(name).is_some()).for_each(|name| println!("{REACHED}{name}"));
     }
 }

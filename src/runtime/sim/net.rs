@@ -24,8 +24,8 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::process::{self, Process};
 use super::world;
-use crate::env::random::Random;
-use crate::env::system::rpc::DEAD_AFTER;
+use crate::net::rpc::DEAD_AFTER;
+use crate::random::Random;
 
 /// How many bytes a pipe holds before the sender has to wait.
 const BUFFER_BYTES: usize = 2 << 20;
@@ -44,7 +44,7 @@ const TURN: Duration = Duration::from_millis(2);
 
 /// A partial failure of the direction from one machine to another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Flaw {
+pub enum Flaw {
     /// A firewall drops the connections that are opened in this direction, also existing ones.
     BlockedPort,
     /// A connection stalls at its first large packet, as it does with a wrong MTU.
@@ -55,19 +55,19 @@ pub(crate) enum Flaw {
 
 /// One direction of the cable or radio between a machine and its switch.
 #[derive(Clone, Copy)]
-pub(crate) struct Wire {
+pub struct Wire {
     megabits: u64,
     delay: Duration,
     busy_until: Instant,
     /// The number of bytes that have been sent over it.
-    pub(crate) carried: u64,
+    pub carried: u64,
 }
 
 /// The connections that arrive at a port, with the addresses of their peers.
 pub(crate) type Port = UnboundedReceiver<(Socket, SocketAddr)>;
 
 #[derive(Default)]
-pub(crate) struct Network {
+pub struct Network {
     ports: BTreeMap<SocketAddr, UnboundedSender<(Socket, SocketAddr)>>,
     /// How many faults cut the direction from one machine to another.
     cuts: BTreeMap<(IpAddr, IpAddr), u32>,
@@ -75,9 +75,9 @@ pub(crate) struct Network {
     /// The time until which each machine's slow link is taken.
     busy_until: BTreeMap<IpAddr, Instant>,
     /// The outgoing and the incoming direction of the machines whose link is modelled.
-    pub(crate) wires: BTreeMap<IpAddr, [Wire; 2]>,
+    pub wires: BTreeMap<IpAddr, [Wire; 2]>,
     /// The machines whose connections break at random, once for each such fault.
-    pub(crate) flaky: Vec<IpAddr>,
+    pub flaky: Vec<IpAddr>,
     connections: Vec<Weak<Mutex<Connection>>>,
 }
 
@@ -104,7 +104,7 @@ struct Pipe {
 
 impl Network {
     /// Gives a machine a link that all its connections share, with this speed in each direction.
-    pub(crate) fn set_link(&mut self, machine: IpAddr, megabits: u64, round_trip: Duration) {
+    pub fn set_link(&mut self, machine: IpAddr, megabits: u64, round_trip: Duration) {
         let wire = Wire { megabits, delay: round_trip / 2, busy_until: Instant::now(), carried: 0 };
         self.wires.insert(machine, [wire; 2]);
     }
@@ -114,22 +114,22 @@ impl Network {
         Some(&mut self.wires.get_mut(&machine)?[direction])
     }
 
-    pub(crate) fn cut(&mut self, from: IpAddr, to: IpAddr) {
+    pub fn cut(&mut self, from: IpAddr, to: IpAddr) {
         *self.cuts.entry((from, to)).or_default() += 1;
     }
 
     /// Undoes one [`Self::cut`].
-    pub(crate) fn mend(&mut self, from: IpAddr, to: IpAddr) {
+    pub fn mend(&mut self, from: IpAddr, to: IpAddr) {
         *self.cuts.get_mut(&(from, to)).expect("it was cut") -= 1;
         self.retransmit(from, to);
     }
 
-    pub(crate) fn impair(&mut self, from: IpAddr, to: IpAddr, flaw: Flaw) {
+    pub fn impair(&mut self, from: IpAddr, to: IpAddr, flaw: Flaw) {
         self.flaws.entry((from, to)).or_default().push(flaw);
     }
 
     /// Undoes one [`Self::impair`].
-    pub(crate) fn repair(&mut self, from: IpAddr, to: IpAddr, flaw: Flaw) {
+    pub fn repair(&mut self, from: IpAddr, to: IpAddr, flaw: Flaw) {
         let flaws = self.flaws.entry((from, to)).or_default();
         flaws.remove(flaws.iter().position(|one| *one == flaw).expect("it was impaired"));
         self.retransmit(from, to);
@@ -147,12 +147,12 @@ impl Network {
     }
 
     /// Breaks all connections of a machine at once, and loses the bytes in them.
-    pub(crate) fn reset(&self, machine: IpAddr) {
+    pub fn reset(&self, machine: IpAddr) {
         self.each_of(machine, Connection::break_off);
     }
 
     /// Stalls the connections of a machine for good, because it has lost power.
-    pub(crate) fn orphan(&self, machine: IpAddr) {
+    pub fn orphan(&self, machine: IpAddr) {
         self.each_of(machine, |connection| connection.is_orphaned = true);
     }
 
@@ -182,7 +182,7 @@ impl Network {
     }
 
     /// Returns true if the caller can connect, and receive a large answer.
-    pub(crate) fn can_fetch(&self, caller: IpAddr, listener: IpAddr) -> bool {
+    pub fn can_fetch(&self, caller: IpAddr, listener: IpAddr) -> bool {
         self.can_connect([caller, listener])
             && !self.flaws(listener, caller).contains(&Flaw::LostLargePackets)
     }
@@ -248,7 +248,7 @@ pub(crate) async fn time_out_connections() {
 
 /// Starts listening, and returns the port with its address. Port 0 is replaced by a number that was
 /// never used.
-pub(in crate::env) fn listen(process: &Process, mut address: SocketAddr) -> (Port, SocketAddr) {
+pub(crate) fn listen(process: &Process, mut address: SocketAddr) -> (Port, SocketAddr) {
     assert_eq!(address.ip(), process.machine.ip, "a process listens on its own machine");
     let ((arrivals, port), ports) = (unbounded_channel(), &mut world::get().network.lock().ports);
     if address.port() == 0 {
@@ -260,7 +260,7 @@ pub(in crate::env) fn listen(process: &Process, mut address: SocketAddr) -> (Por
 
 /// Connects to `address`, waiting for as long as the network between the machines is cut. Callers
 /// have their own timeouts.
-pub(in crate::env) async fn connect(process: &Process, address: SocketAddr) -> io::Result<Socket> {
+pub(crate) async fn connect(process: &Process, address: SocketAddr) -> io::Result<Socket> {
     let (network, ends) = (&world::get().network, [process.machine.ip, address.ip()]);
     sleep(latency()).await;
     while !network.lock().can_connect(ends) {
@@ -381,7 +381,7 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         mut bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if crate::env::is_killed() {
+        if crate::is_killed() {
             return Poll::Pending;
         }
         let Self { connection, end, next_turn, turn_bytes, .. } = self.get_mut();

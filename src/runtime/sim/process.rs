@@ -24,11 +24,11 @@ use super::disk::SimDisk;
 use super::libc::{self, View};
 use super::marks::ASKS_FOR_SPACE;
 use super::world;
-use crate::env::random::Random;
-use crate::env::system::Node;
-use crate::env::worker::{self, Next, Step};
-use crate::wire::metadata::{Request, Response};
-use crate::wire::queries::Query;
+use crate::random::Random;
+use crate::system::Node;
+use crate::worker::{self, Next, Step};
+use okapifs_protocol::wire::metadata::{Request, Response};
+use okapifs_protocol::wire::queries::Query;
 
 const DISK_BYTES: u64 = 1 << 40;
 /// How often a job checks whether its disk still hangs.
@@ -44,12 +44,12 @@ thread_local! {
 }
 
 /// Returns the simulated process whose task is running; `None` outside the simulator.
-pub(crate) fn current() -> Option<Arc<Process>> {
+pub fn current() -> Option<Arc<Process>> {
     CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
 }
 
 /// Records that the current process has reached a mark. Does nothing outside the simulator.
-pub(crate) fn reach(mark: &str) {
+pub fn reach(mark: &str) {
     if let Some(process) = current() {
         let count = u64::from(!process.state.lock().is_uncounted);
         world::get().marks.reach(mark, &process.machine.name, count);
@@ -58,7 +58,7 @@ pub(crate) fn reach(mark: &str) {
 
 /// Records a monitor's answer for the coverage table and the checks. Does nothing outside the
 /// simulator.
-pub(crate) fn answered(request: &Request, response: &Response) {
+pub fn answered(request: &Request, response: &Response) {
     if current().is_some() {
         world::get().reached.lock().add(request, response.clone().in_full());
     }
@@ -69,47 +69,47 @@ pub(crate) fn answered(request: &Request, response: &Response) {
     }
 }
 
-pub(crate) struct Machine {
-    pub(crate) name: String,
-    pub(crate) ip: IpAddr,
-    pub(crate) hardware: Mutex<Hardware>,
+pub struct Machine {
+    pub name: String,
+    pub ip: IpAddr,
+    pub hardware: Mutex<Hardware>,
 }
 
 /// The work of a machine since a test began to count it.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Work {
+pub struct Work {
     /// Real processor time, which no simulated process can see.
-    pub(crate) processor: Duration,
+    pub processor: Duration,
     /// Writes to sockets. One write can carry several messages.
-    pub(crate) sends: u64,
-    pub(crate) bytes_sent: u64,
+    pub sends: u64,
+    pub bytes_sent: u64,
 }
 
 #[derive(Default)]
-pub(crate) struct Hardware {
+pub struct Hardware {
     /// One for each directory that a process has used as a disk.
-    pub(crate) disks: BTreeMap<PathBuf, SimDisk>,
-    pub(crate) boots: u64,
+    pub disks: BTreeMap<PathBuf, SimDisk>,
+    pub boots: u64,
     /// The longest time that a slow disk adds to a job.
-    pub(crate) disk_delay_ms: u64,
+    pub disk_delay_ms: u64,
     /// The time that each sync of a file or a directory takes.
-    pub(crate) flush_time: Duration,
+    pub flush_time: Duration,
     /// How many faults keep all jobs from starting or ending.
-    pub(crate) disk_hangs: u32,
+    pub disk_hangs: u32,
     /// The time that each step of a server's scan takes in addition, as it does on a large disk.
-    pub(crate) scan_delay: Duration,
+    pub scan_delay: Duration,
     /// How many faults keep a monitor from writing its Raft log.
-    pub(crate) log_stalls: u32,
-    pub(crate) clock_ahead: Duration,
-    pub(crate) work: Option<Work>,
+    pub log_stalls: u32,
+    pub clock_ahead: Duration,
+    pub work: Option<Work>,
 }
 
 impl Machine {
-    pub(crate) fn new(name: &str, ip: IpAddr) -> Arc<Self> {
+    pub fn new(name: &str, ip: IpAddr) -> Arc<Self> {
         Arc::new(Self { name: name.to_owned(), ip, hardware: Mutex::default() })
     }
 
-    pub(crate) fn disk(&self, dir: &Path) -> SimDisk {
+    pub fn disk(&self, dir: &Path) -> SimDisk {
         let disks = &mut self.hardware.lock().disks;
         disks.entry(dir.to_owned()).or_insert_with(|| SimDisk::new(DISK_BYTES)).clone()
     }
@@ -156,9 +156,9 @@ impl Machine {
     }
 }
 
-pub(crate) struct Process {
-    pub(crate) machine: Arc<Machine>,
-    pub(crate) pid: i32,
+pub struct Process {
+    pub machine: Arc<Machine>,
+    pub pid: i32,
     state: Mutex<State>,
     died: tokio::sync::Notify,
 }
@@ -176,7 +176,7 @@ struct State {
 }
 
 impl Process {
-    pub(crate) fn new(machine: &Arc<Machine>) -> Arc<Self> {
+    pub fn new(machine: &Arc<Machine>) -> Arc<Self> {
         let pid = NEXT_PID.fetch_add(1, Ordering::Relaxed);
         Arc::new(Self {
             machine: Arc::clone(machine),
@@ -188,14 +188,14 @@ impl Process {
 
     /// Makes a process whose marks are not counted, because checkers take a machine's counts for
     /// the counts of its main mount.
-    pub(crate) fn uncounted(machine: &Arc<Machine>) -> Arc<Self> {
+    pub fn uncounted(machine: &Arc<Machine>) -> Arc<Self> {
         let process = Self::new(machine);
         process.state.lock().is_uncounted = true;
         process
     }
 
     /// Starts a task. If the process is killed, the task is dropped and the handle never resolves.
-    pub(crate) fn spawn<T: Send + 'static>(
+    pub fn spawn<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
@@ -203,7 +203,7 @@ impl Process {
     }
 
     /// Runs a future as this process, inside the calling task.
-    pub(crate) async fn run<T>(self: &Arc<Self>, work: impl Future<Output = T>) -> T {
+    pub async fn run<T>(self: &Arc<Self>, work: impl Future<Output = T>) -> T {
         Owned::by(Some(Arc::clone(self)), work).await
     }
 
@@ -272,13 +272,13 @@ impl Process {
     }
 
     /// Like SIGSTOP. Pauses nest.
-    pub(crate) fn pause(&self) {
+    pub fn pause(&self) {
         let mut state = self.state.lock();
         state.pauses += 1;
         state.child.iter().for_each(|child| child.pause());
     }
 
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         let mut state = self.state.lock();
         state.pauses -= 1;
         state.child.iter().for_each(|child| child.resume());
@@ -286,7 +286,7 @@ impl Process {
     }
 
     /// Like SIGKILL. The tasks are dropped before simulated time advances.
-    pub(crate) fn kill(&self) {
+    pub fn kill(&self) {
         let mut state = self.state.lock();
         state.is_dead = true;
         std::mem::take(&mut state.tasks).into_values().for_each(Waker::wake);
@@ -295,17 +295,17 @@ impl Process {
     }
 
     /// Starts a child in place of the previous one. Only the running process may call this.
-    pub(crate) fn fork(&self) -> Arc<Self> {
+    pub fn fork(&self) -> Arc<Self> {
         Arc::clone(self.state.lock().child.insert(Self::new(&self.machine)))
     }
 
-    /// Kills the process once it has passed this many [kill points](crate::env::may_be_killed).
-    pub(crate) fn kill_after(&self, points: Option<u64>) {
+    /// Kills the process once it has passed this many [kill points](crate::may_be_killed).
+    pub fn kill_after(&self, points: Option<u64>) {
         self.state.lock().kill_points_left = points;
     }
 
     /// Returns true if the process is dead now.
-    pub(in crate::env) fn pass_kill_point(&self) -> bool {
+    pub(crate) fn pass_kill_point(&self) -> bool {
         let left = self.state.lock().kill_points_left;
         match left {
             Some(0) => self.kill(),
@@ -314,13 +314,13 @@ impl Process {
         self.is_dead()
     }
 
-    pub(crate) async fn death(&self) {
+    pub async fn death(&self) {
         if !self.is_dead() {
             self.died.notified().await;
         }
     }
 
-    pub(crate) fn is_dead(&self) -> bool {
+    pub fn is_dead(&self) -> bool {
         self.state.lock().is_dead
     }
 
@@ -346,11 +346,11 @@ fn processor_time() -> Duration {
 }
 
 /// Makes a future a task of the current process, if there is one.
-pub(in crate::env) fn owned<F: Future>(work: F) -> Owned<F> {
+pub(crate) fn owned<F: Future>(work: F) -> Owned<F> {
     Owned::by(current(), work)
 }
 
-pub(in crate::env) struct Owned<F> {
+pub(crate) struct Owned<F> {
     process: Option<Arc<Process>>,
     id: u64,
     /// `None` once the process is dead.

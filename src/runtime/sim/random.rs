@@ -2,7 +2,7 @@
 
 use parking_lot::Mutex;
 
-use crate::env::random::Random;
+use crate::random::Random;
 
 /// The `SplitMix64` generator (Steele, Lea and Flood, 2014). It is small, fast and well
 /// distributed, but not cryptographically secure.

@@ -4,19 +4,19 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
-use crate::wire::metadata::{Request, Response};
-use crate::wire::mutations::Op;
-use crate::wire::{admin, claims, trust};
+use okapifs_protocol::wire::metadata::{Request, Response};
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_protocol::wire::{admin, claims, trust};
 
 #[derive(Default)]
-pub(crate) struct Reached {
-    pub(crate) requests: BTreeSet<String>,
+pub struct Reached {
+    pub requests: BTreeSet<String>,
     /// The settings that have differed from their defaults.
-    pub(crate) settings: BTreeSet<String>,
+    pub settings: BTreeSet<String>,
 }
 
 impl Reached {
-    pub(crate) fn add_option(&mut self, option: &str) {
+    pub fn add_option(&mut self, option: &str) {
         self.settings.insert(option_name(option));
     }
 
@@ -83,19 +83,19 @@ impl Reached {
 }
 
 /// Returns a name such as `option.memory`.
-pub(crate) fn option_name(option: &str) -> String {
+pub fn option_name(option: &str) -> String {
     format!("option.{}", option.split_once('=').map_or(option, |(name, _)| name))
 }
 
 /// Returns a name such as `Op.Create`.
-pub(crate) fn variant_name<T: Debug>(value: &T) -> String {
+pub fn variant_name<T: Debug>(value: &T) -> String {
     let text = format!("{value:?}");
     let end = text.find([' ', '(']).unwrap_or(text.len());
     format!("{}.{}", type_label::<T>(), &text[..end])
 }
 
 /// Returns each field's name, such as `ClientPolicy.admin`, and the first line of its value.
-pub(crate) fn fields<T: Debug>(value: &T) -> Vec<(String, String)> {
+pub fn fields<T: Debug>(value: &T) -> Vec<(String, String)> {
     let field = |line: &str| {
         let outermost = line.strip_prefix("    ").filter(|rest| !rest.starts_with(' '))?;
         let (name, value) = outermost.split_once(": ")?;

@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 
 use super::process::{self, Machine, Process};
 use super::{libc, net, world};
-use crate::env::system::priority;
+use crate::system::priority;
 
-pub(crate) const INPUT_VARIABLE: &str = "OKAPIFS_PLAN";
+pub const INPUT_VARIABLE: &str = "OKAPIFS_PLAN";
 /// The address of the machine on which the test itself runs.
-pub(crate) const HOME: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+pub const HOME: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const CHILD_TMPDIR: &str = "/proc/self/cwd";
 /// Begins the line that says what a failed run has broken.
 const BROKEN: &str = "BROKEN ";
@@ -43,34 +43,34 @@ impl ahash::random_state::RandomSource for NoAddresses {
 }
 
 /// The output of a run, and the checker that has failed it.
-pub(crate) struct Outcome {
-    pub(crate) output: String,
-    pub(crate) broken: Option<String>,
+pub struct Outcome {
+    pub output: String,
+    pub broken: Option<String>,
 }
 
 /// Runs the body of the calling test on a simulated machine. `OKAPIFS_SCHEDULE` is its seed.
-pub(crate) fn simulate<F: AsyncFnOnce() + Send + 'static>(test: F) {
+pub fn simulate<F: AsyncFnOnce() + Send + 'static>(test: F) {
     simulate_as::<F>(test);
 }
 
-/// Like [`simulate`], with the small sizes of [`knob`](crate::env::knob).
-pub(crate) fn simulate_with_small_sizes<F: AsyncFnOnce() + Send + 'static>(test: F) {
+/// Like [`simulate`], with the small sizes of [`knob`](crate::knob).
+pub fn simulate_with_small_sizes<F: AsyncFnOnce() + Send + 'static>(test: F) {
     run_test::<F>(true, 0..1, test);
 }
 
 /// Like [`simulate`], for the test that has defined the closure `F`.
-pub(crate) fn simulate_as<F>(test: impl AsyncFnOnce() + Send + 'static) {
+pub fn simulate_as<F>(test: impl AsyncFnOnce() + Send + 'static) {
     run_test::<F>(false, 0..1, test);
 }
 
 /// Like [`simulate`], for a test that derives its scenario from the seed. It runs once for each
 /// seed.
-pub(crate) fn simulate_seeds<F: AsyncFnOnce() + Send + 'static>(usual: Range<u64>, test: F) {
+pub fn simulate_seeds<F: AsyncFnOnce() + Send + 'static>(usual: Range<u64>, test: F) {
     run_test::<F>(false, usual, test);
 }
 
 /// Returns the seeds that a variable names, as one number or as `FIRST..END`.
-pub(crate) fn seeds_in(variable: &str) -> Option<Range<u64>> {
+pub fn seeds_in(variable: &str) -> Option<Range<u64>> {
     let text = std::env::var(variable).ok()?;
     let parse = || match text.split_once("..") {
         Some((first, end)) => Some(first.parse().ok()?..end.parse().ok()?),
@@ -111,17 +111,17 @@ fn run_test<F>(
 }
 
 /// Returns what the parent has passed to [`in_child`].
-pub(crate) fn input() -> Option<String> {
+pub fn input() -> Option<String> {
     std::env::var(INPUT_VARIABLE).ok()
 }
 
 /// Returns true if [`in_child`] has started this process, which then has a directory of its own.
-pub(crate) fn is_child() -> bool {
+pub fn is_child() -> bool {
     std::env::var_os("TMPDIR").is_some_and(|dir| dir == CHILD_TMPDIR)
 }
 
 /// Runs the test of this name in a child process, where it must call [`enter`].
-pub(crate) fn in_child(test: &str, input: &str) -> Outcome {
+pub fn in_child(test: &str, input: &str) -> Outcome {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("output");
     let output = File::create(&path).expect("the directory is writable");
@@ -159,11 +159,7 @@ fn without_runner_lines(output: &str, test: &str) -> String {
 
 /// Creates the world, runs `main` on the machine [`HOME`], and exits. No destructors run, because
 /// the simulated processes are still alive.
-pub(crate) fn enter(
-    seed: u64,
-    has_small_sizes: bool,
-    main: impl AsyncFnOnce() + Send + 'static,
-) -> ! {
+pub fn enter(seed: u64, has_small_sizes: bool, main: impl AsyncFnOnce() + Send + 'static) -> ! {
     // A run does not care about real time, but the unit tests beside it do.
     priority::give_way();
     // A new thread has not seeded its hash maps yet.
@@ -186,13 +182,13 @@ pub(crate) fn enter(
 }
 
 /// Ends the run as failed. `broken` is one word.
-pub(crate) fn fail(broken: impl Display, what: impl Display) -> ! {
+pub fn fail(broken: impl Display, what: impl Display) -> ! {
     println!("\n{BROKEN}{broken} at {} s\n{what}", now());
     std::process::exit(1)
 }
 
 /// The simulated time, in seconds.
-pub(crate) fn now() -> String {
+pub fn now() -> String {
     format!("{:.3}", world::get().elapsed().as_secs_f64())
 }
 

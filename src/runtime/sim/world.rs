@@ -14,21 +14,21 @@ use super::SeededRandom;
 use super::marks::Marks;
 use super::net::Network;
 use super::reached::Reached;
-use crate::env::random::Random;
+use crate::random::Random;
 
 static WORLD: OnceLock<World> = OnceLock::new();
 
-pub(crate) struct World {
-    /// See [`knob`](crate::env::knob).
+pub struct World {
+    /// See [`knob`](crate::knob).
     pub(crate) has_small_sizes: bool,
-    pub(crate) network: Mutex<Network>,
-    pub(crate) marks: Marks,
-    pub(crate) reached: Mutex<Reached>,
+    pub network: Mutex<Network>,
+    pub marks: Marks,
+    pub reached: Mutex<Reached>,
     /// Turns the network's latency spikes off, for tests in which no server may seem to stall.
-    pub(crate) is_calm: AtomicBool,
+    pub is_calm: AtomicBool,
     /// Each purpose has its own stream, so that a changed plan shifts little else.
-    pub(crate) scheduler: SeededRandom,
-    pub(crate) disks: SeededRandom,
+    pub scheduler: SeededRandom,
+    pub disks: SeededRandom,
     pub(super) latency: SeededRandom,
     began: Instant,
     trace: Mutex<DefaultHasher>,
@@ -51,18 +51,18 @@ pub(crate) fn create(seed: u64, has_small_sizes: bool) -> &'static World {
     })
 }
 
-pub(crate) fn get() -> &'static World {
+pub fn get() -> &'static World {
     WORLD.get().expect("only a simulation has simulated processes")
 }
 
 impl World {
     /// The simulated time since the world was created.
-    pub(crate) fn elapsed(&self) -> Duration {
+    pub fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
 
     /// Adds an event and its time to the trace.
-    pub(crate) fn record(&self, event: impl Hash) {
+    pub fn record(&self, event: impl Hash) {
         (self.elapsed(), event).hash(&mut *self.trace.lock());
     }
 

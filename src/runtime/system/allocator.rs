@@ -8,7 +8,7 @@ use std::ptr;
 
 use mimalloc::MiMalloc;
 
-use crate::codec::buffers::{ALIGNMENT, map};
+use okapifs_protocol::codec::buffers::{ALIGNMENT, map};
 
 /// Blocks of at least this size are mapped directly. mimalloc would zero a reused block byte by
 /// byte, which makes all of it resident. `fuser` allocates 16 MiB of zeros for each thread, and

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags, ResolveFlags};
 use rustix::io::Errno;
 
-use crate::env::random::{Random, SystemRandom};
+use crate::random::{Random, SystemRandom};
 
 /// Opens a directory without the right to list it. O_DIRECTORY starts an automount, O_PATH alone
 /// would not.
@@ -25,19 +25,19 @@ const ENTER: OFlags = OFlags::PATH.union(OFlags::DIRECTORY);
 /// An I/O error, with the path that caused it.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {error}", path.display())]
-pub(crate) struct PathError {
-    pub(crate) path: PathBuf,
-    pub(crate) error: io::Error,
+pub struct PathError {
+    pub path: PathBuf,
+    pub error: io::Error,
 }
 
 impl PathError {
-    pub(crate) fn is(&self, errno: Errno) -> bool {
+    pub fn is(&self, errno: Errno) -> bool {
         self.error.raw_os_error() == Some(errno.raw_os_error())
     }
 
     /// Returns true if the path does not exist, or can be resolved only by a symlink or by leaving
     /// the directory or filesystem.
-    pub(crate) fn is_absence(&self) -> bool {
+    pub fn is_absence(&self) -> bool {
         let absences = [Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::XDEV, Errno::STALE];
         absences.into_iter().any(|errno| self.is(errno))
     }
@@ -50,7 +50,7 @@ impl From<PathError> for io::Error {
 }
 
 /// Converts an [absence](PathError::is_absence) error to `None`.
-pub(crate) fn if_there<T>(found: Result<T, PathError>) -> Result<Option<T>, PathError> {
+pub fn if_there<T>(found: Result<T, PathError>) -> Result<Option<T>, PathError> {
     match found {
         Err(error) if error.is_absence() => Ok(None),
         found => found.map(Some),
@@ -58,7 +58,7 @@ pub(crate) fn if_there<T>(found: Result<T, PathError>) -> Result<Option<T>, Path
 }
 
 /// Returns `None` only for a name that certainly does not exist.
-pub(crate) fn if_missing<T>(found: Result<T, PathError>) -> Result<Option<T>, PathError> {
+pub fn if_missing<T>(found: Result<T, PathError>) -> Result<Option<T>, PathError> {
     match found {
         Err(error) if error.is(Errno::NOENT) => Ok(None),
         found => found.map(Some),
@@ -67,7 +67,7 @@ pub(crate) fn if_missing<T>(found: Result<T, PathError>) -> Result<Option<T>, Pa
 
 /// An open directory.
 #[derive(Debug)]
-pub(crate) struct Dir {
+pub struct Dir {
     fd: OwnedFd,
     /// The directory's path when it was opened. It is for messages, never for system calls.
     path: PathBuf,
@@ -75,7 +75,7 @@ pub(crate) struct Dir {
 
 impl Dir {
     /// Opens a trusted path, following symlinks.
-    pub(crate) fn open(path: &Path) -> Result<Self, PathError> {
+    pub fn open(path: &Path) -> Result<Self, PathError> {
         match fs::open(path, ENTER | OFlags::CLOEXEC, Mode::empty()) {
             Ok(fd) => Ok(Self { fd, path: path.to_owned() }),
             Err(errno) => Err(PathError { path: path.to_owned(), error: errno.into() }),
@@ -83,17 +83,17 @@ impl Dir {
     }
 
     /// Uses a [handle](Self::handle) of a directory that had this path.
-    pub(crate) fn from_handle(handle: File, path: PathBuf) -> Self {
+    pub fn from_handle(handle: File, path: PathBuf) -> Self {
         Self { fd: handle.into(), path }
     }
 
     /// Returns the full path of `below`, for messages.
-    pub(crate) fn path_of(&self, below: impl AsRef<Path>) -> PathBuf {
+    pub fn path_of(&self, below: impl AsRef<Path>) -> PathBuf {
         self.path.join(below).components().collect()
     }
 
     /// Returns a function that attaches the full path of `below` to an error.
-    pub(crate) fn error<E: Into<io::Error>>(
+    pub fn error<E: Into<io::Error>>(
         &self,
         below: impl AsRef<Path>,
     ) -> impl FnOnce(E) -> PathError {
@@ -101,11 +101,11 @@ impl Dir {
     }
 
     /// Opens a path beneath this directory. An empty path opens the directory itself.
-    pub(crate) fn file(&self, below: impl AsRef<Path>, flags: OFlags) -> Result<File, PathError> {
+    pub fn file(&self, below: impl AsRef<Path>, flags: OFlags) -> Result<File, PathError> {
         self.resolve(below.as_ref(), flags, Mode::empty()).map(File::from)
     }
 
-    pub(crate) fn dir(&self, below: impl AsRef<Path>) -> Result<Self, PathError> {
+    pub fn dir(&self, below: impl AsRef<Path>) -> Result<Self, PathError> {
         Ok(Self { fd: self.file(&below, ENTER)?.into(), path: self.path_of(below) })
     }
 
@@ -117,27 +117,23 @@ impl Dir {
     }
 
     /// Reopens this directory for listing. Only then does the filesystem know that it is open.
-    pub(crate) fn opened(&self) -> Result<Self, PathError> {
+    pub fn opened(&self) -> Result<Self, PathError> {
         Ok(Self { fd: self.file("", OFlags::DIRECTORY)?.into(), path: self.path.clone() })
     }
 
     /// Returns an `O_PATH` handle for a file of any type, even a symlink or a device, without
     /// opening the file.
-    pub(crate) fn handle(&self, below: impl AsRef<Path>) -> Result<File, PathError> {
+    pub fn handle(&self, below: impl AsRef<Path>) -> Result<File, PathError> {
         self.file(below, OFlags::PATH | OFlags::NOFOLLOW)
     }
 
-    pub(crate) fn metadata(&self, below: impl AsRef<Path>) -> Result<Metadata, PathError> {
+    pub fn metadata(&self, below: impl AsRef<Path>) -> Result<Metadata, PathError> {
         self.handle(&below)?.metadata().map_err(self.error(below))
     }
 
     /// Opens a file only if it is a regular one. Opening a pipe would block, and opening a device
     /// has side effects.
-    pub(crate) fn regular(
-        &self,
-        below: impl AsRef<Path>,
-        flags: OFlags,
-    ) -> Result<File, PathError> {
+    pub fn regular(&self, below: impl AsRef<Path>, flags: OFlags) -> Result<File, PathError> {
         let handle = self.handle(&below)?;
         let opened = match handle.metadata().map_err(self.error(&below))?.is_file() {
             true => fs::open(by_descriptor(&handle), flags | OFlags::CLOEXEC, Mode::empty()),
@@ -146,20 +142,20 @@ impl Dir {
         opened.map(File::from).map_err(self.error(below))
     }
 
-    pub(crate) fn read_link(&self, below: impl AsRef<Path>) -> Result<PathBuf, PathError> {
+    pub fn read_link(&self, below: impl AsRef<Path>) -> Result<PathBuf, PathError> {
         let target = fs::readlinkat(self.handle(&below)?, "", []).map_err(self.error(below))?;
         Ok(OsString::from_vec(target.into_bytes()).into())
     }
 
     /// Returns the names in this directory, each with a flag that is true for a subdirectory.
-    pub(crate) fn names(&self) -> Result<Vec<(OsString, bool)>, PathError> {
+    pub fn names(&self) -> Result<Vec<(OsString, bool)>, PathError> {
         let mut names = Vec::new();
         self.each_name(|name, is_directory| names.push((name.to_owned(), is_directory)))?;
         Ok(names)
     }
 
     /// Calls `visit` for each name in this directory as it is read.
-    pub(crate) fn each_name(&self, mut visit: impl FnMut(&OsStr, bool)) -> Result<(), PathError> {
+    pub fn each_name(&self, mut visit: impl FnMut(&OsStr, bool)) -> Result<(), PathError> {
         for entry in fs::Dir::new(self.file("", OFlags::DIRECTORY)?).map_err(self.error(""))? {
             let entry = entry.map_err(self.error(""))?;
             let name = OsStr::from_bytes(entry.file_name().to_bytes());
@@ -178,28 +174,28 @@ impl Dir {
 
     /// Creates an unnamed file. Until it is [linked](Self::link), it is invisible, and a crash
     /// leaves no trace of it.
-    pub(crate) fn nameless(&self, mode: u32) -> Result<File, PathError> {
+    pub fn nameless(&self, mode: u32) -> Result<File, PathError> {
         self.resolve(Path::new(""), OFlags::TMPFILE | OFlags::RDWR, mode.into()).map(File::from)
     }
 
     /// Creates a file that only its owner can access. Fails if the name exists.
-    pub(crate) fn create(&self, name: &OsStr) -> Result<File, PathError> {
+    pub fn create(&self, name: &OsStr) -> Result<File, PathError> {
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR;
         self.resolve(name.as_ref(), flags, 0o600.into()).map(File::from)
     }
 
     /// Links an open file into this directory. Fails if the name exists.
-    pub(crate) fn link(&self, file: &File, name: &OsStr) -> Result<(), PathError> {
+    pub fn link(&self, file: &File, name: &OsStr) -> Result<(), PathError> {
         fs::linkat(CWD, by_descriptor(file), self, name, AtFlags::SYMLINK_FOLLOW)
             .map_err(self.error(name))
     }
 
-    pub(crate) fn make_dir(&self, name: &OsStr, mode: u32) -> Result<(), PathError> {
+    pub fn make_dir(&self, name: &OsStr, mode: u32) -> Result<(), PathError> {
         fs::mkdirat(self, name, mode.into()).map_err(self.error(name))
     }
 
     /// Opens a directory, and first creates it with mode 0700 if it does not exist.
-    pub(crate) fn ensure_dir(&self, name: &OsStr) -> Result<Self, PathError> {
+    pub fn ensure_dir(&self, name: &OsStr) -> Result<Self, PathError> {
         match self.make_dir(name, 0o700) {
             Err(error) if !error.is(Errno::EXIST) => Err(error),
             _ => self.dir(name),
@@ -207,11 +203,11 @@ impl Dir {
     }
 
     /// Creates and opens a directory that only its owner can enter.
-    pub(crate) fn make_private(&self, name: &OsStr) -> Result<Self, PathError> {
+    pub fn make_private(&self, name: &OsStr) -> Result<Self, PathError> {
         self.make_and_open(name, 0o700)
     }
 
-    pub(crate) fn make_and_open(&self, name: &OsStr, mode: u32) -> Result<Self, PathError> {
+    pub fn make_and_open(&self, name: &OsStr, mode: u32) -> Result<Self, PathError> {
         self.make_dir(name, mode)?;
         let made = self.dir(name)?;
         // If it is not empty, a user has swapped in another directory in order to gain access to
@@ -221,7 +217,7 @@ impl Dir {
 
     /// Reads an extended attribute of `below` as a number. Returns `None` if it is missing or not a
     /// number.
-    pub(crate) fn number(
+    pub fn number(
         &self,
         below: impl AsRef<Path>,
         attribute: &str,
@@ -230,7 +226,7 @@ impl Dir {
     }
 
     /// Reads a short extended attribute as text. Returns `None` if there is no such attribute.
-    pub(crate) fn attribute(
+    pub fn attribute(
         &self,
         below: impl AsRef<Path>,
         name: &str,
@@ -243,27 +239,17 @@ impl Dir {
         }
     }
 
-    pub(crate) fn rename(
-        &self,
-        from: &OsStr,
-        to: &OsStr,
-        how: RenameFlags,
-    ) -> Result<(), PathError> {
+    pub fn rename(&self, from: &OsStr, to: &OsStr, how: RenameFlags) -> Result<(), PathError> {
         fs::renameat_with(self, from, self, to, how).map_err(self.error(to))
     }
 
     /// Moves a name to another directory, and replaces any file that is there.
-    pub(crate) fn move_to(&self, name: &OsStr, to: &Self, new: &OsStr) -> Result<(), PathError> {
+    pub fn move_to(&self, name: &OsStr, to: &Self, new: &OsStr) -> Result<(), PathError> {
         fs::renameat_with(self, name, to, new, RenameFlags::empty()).map_err(to.error(new))
     }
 
     /// Like [`Self::move_to`], but fails if the name is taken, where the filesystem can check that.
-    pub(crate) fn move_to_free(
-        &self,
-        name: &OsStr,
-        to: &Self,
-        new: &OsStr,
-    ) -> Result<(), PathError> {
+    pub fn move_to_free(&self, name: &OsStr, to: &Self, new: &OsStr) -> Result<(), PathError> {
         match fs::renameat_with(self, name, to, new, RenameFlags::NOREPLACE) {
             Err(Errno::INVAL | Errno::NOTSUP | Errno::NOSYS) => self.move_to(name, to, new),
             moved => moved.map_err(to.error(new)),
@@ -271,14 +257,14 @@ impl Dir {
     }
 
     /// Returns the parent directory of `below`, and the last component of `below`.
-    pub(crate) fn parent_of<'a>(&self, below: &'a Path) -> Result<(Self, &'a OsStr), PathError> {
+    pub fn parent_of<'a>(&self, below: &'a Path) -> Result<(Self, &'a OsStr), PathError> {
         let parts = below.parent().zip(below.file_name());
         let (parent, name) = parts.ok_or(Errno::NOENT).map_err(self.error(below))?;
         Ok((self.dir(parent)?, name))
     }
 
     /// Removes a file or an empty directory.
-    pub(crate) fn remove(&self, name: &OsStr, is_directory: bool) -> Result<(), PathError> {
+    pub fn remove(&self, name: &OsStr, is_directory: bool) -> Result<(), PathError> {
         let flags = if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
         fs::unlinkat(self, name, flags).map_err(self.error(name))
     }
@@ -305,12 +291,12 @@ impl AsFd for Dir {
 
 /// Returns a `/proc` path to exactly this open inode, for calls that do not accept a
 /// [handle](Dir::handle).
-pub(crate) fn by_descriptor(file: &impl AsFd) -> PathBuf {
+pub fn by_descriptor(file: &impl AsFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 
 /// Returns a random hidden file name that is unique across machines.
-pub(crate) fn hidden_name(purpose: &str) -> OsString {
+pub fn hidden_name(purpose: &str) -> OsString {
     format!(".{purpose}-{:032x}", SystemRandom.u128()).into()
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::proc;
 
 /// Returns the CPU time that this process has used, in user and system mode together.
-pub(crate) fn processor_time() -> Duration {
+pub fn processor_time() -> Duration {
     // SAFETY: all zeros is a valid `rusage`, and the call writes only to this local. It cannot fail
     // with these arguments.
     let usage = unsafe {
@@ -21,7 +21,7 @@ pub(crate) fn processor_time() -> Duration {
 }
 
 /// Returns the resident memory of this process in bytes, or 0 without `/proc`.
-pub(crate) fn resident_bytes() -> u64 {
+pub fn resident_bytes() -> u64 {
     let status = proc::status("self").unwrap_or_default();
     let line = proc::field(&status, "VmRSS");
     let kib = line.and_then(|line| line.strip_suffix("kB")?.trim().parse::<u64>().ok());

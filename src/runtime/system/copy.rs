@@ -24,7 +24,7 @@ const XATTR_BYTES_MAX: usize = 64 << 10;
 /// Copies the owner, the extended attributes (including ACLs) and the mode. Returns false if the
 /// caller was not permitted to set all of them. Equal values are not set again, because on a mount
 /// each change waits for the monitors.
-pub(crate) fn copy_rights(from: &File, to: &File) -> io::Result<bool> {
+pub fn copy_rights(from: &File, to: &File) -> io::Result<bool> {
     let (was, is, path) = (from.metadata()?, to.metadata()?, by_descriptor(to));
     let mut mode = was.mode();
     let has_owner = (was.uid(), was.gid()) == (is.uid(), is.gid())
@@ -47,20 +47,20 @@ pub(crate) fn copy_rights(from: &File, to: &File) -> io::Result<bool> {
 }
 
 /// Sets the mode of a file that may be open only as a handle.
-pub(crate) fn set_mode(file: &File, mode: u32) -> io::Result<()> {
+pub fn set_mode(file: &File, mode: u32) -> io::Result<()> {
     fs::set_permissions(by_descriptor(file), Permissions::from_mode(mode))
 }
 
 /// Gives a new file or directory to the owner of the directory that it is in, if root made it there
 /// for that user. Other users cannot give files away, and keep theirs.
-pub(crate) fn give_to_owner_of(parent: &Metadata, new: &File) -> io::Result<()> {
+pub fn give_to_owner_of(parent: &Metadata, new: &File) -> io::Result<()> {
     if parent.uid() != 0 && new.metadata()?.uid() == 0 {
         is_allowed(chown(by_descriptor(new), Some(parent.uid()), Some(parent.gid())))?;
     }
     Ok(())
 }
 
-pub(crate) fn copy_times(was: &Metadata, to: &File) -> io::Result<()> {
+pub fn copy_times(was: &Metadata, to: &File) -> io::Result<()> {
     let time = |tv_sec, nanos| Timespec { tv_sec, tv_nsec: nanos as _ };
     let times = Timestamps {
         last_access: time(was.atime(), was.atime_nsec()),
@@ -70,7 +70,7 @@ pub(crate) fn copy_times(was: &Metadata, to: &File) -> io::Result<()> {
 }
 
 /// Returns the first data of a file from `offset` on, if there is any.
-pub(crate) fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
+pub fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
     match seek(file, SeekFrom::Data(offset)) {
         Ok(start) => Ok(Some(start..seek(file, SeekFrom::Hole(start))?)),
         Err(Errno::NXIO) => Ok(None),
@@ -81,7 +81,7 @@ pub(crate) fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64
 
 /// Durably replaces the content of `to`, which must be newly opened, with the content of `from`.
 /// The inode stays the same.
-pub(crate) fn overwrite(mut from: &File, mut to: &File) -> io::Result<()> {
+pub fn overwrite(mut from: &File, mut to: &File) -> io::Result<()> {
     from.rewind()?;
     to.set_len(0)?;
     io::copy(&mut from, &mut to)?;
@@ -89,7 +89,7 @@ pub(crate) fn overwrite(mut from: &File, mut to: &File) -> io::Result<()> {
 }
 
 /// Returns false instead of an error if an operation was not permitted or is not supported.
-pub(crate) fn is_allowed(done: io::Result<()>) -> io::Result<bool> {
+pub fn is_allowed(done: io::Result<()>) -> io::Result<bool> {
     match done {
         Err(error)
             if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) =>
@@ -118,7 +118,7 @@ fn copy_xattrs(from: &File, to: &File) -> io::Result<bool> {
 }
 
 /// Reads all extended attributes of a file that may be open only as a handle.
-pub(crate) fn xattrs(file: &File) -> io::Result<BTreeMap<OsString, Vec<u8>>> {
+pub fn xattrs(file: &File) -> io::Result<BTreeMap<OsString, Vec<u8>>> {
     let path = by_descriptor(file);
     xattr_names(&path)?
         .into_iter()
@@ -126,14 +126,14 @@ pub(crate) fn xattrs(file: &File) -> io::Result<BTreeMap<OsString, Vec<u8>>> {
         .collect()
 }
 
-pub(crate) fn xattr(path: &Path, name: &OsStr) -> io::Result<Vec<u8>> {
+pub fn xattr(path: &Path, name: &OsStr) -> io::Result<Vec<u8>> {
     let mut value = Vec::with_capacity(XATTR_BYTES_MAX);
     rustix::fs::getxattr(path, name, spare_capacity(&mut value))?;
     value.shrink_to_fit();
     Ok(value)
 }
 
-pub(crate) fn xattr_names(path: &Path) -> io::Result<BTreeSet<OsString>> {
+pub fn xattr_names(path: &Path) -> io::Result<BTreeSet<OsString>> {
     let mut list = Vec::with_capacity(XATTR_BYTES_MAX);
     match rustix::fs::listxattr(path, spare_capacity(&mut list)) {
         Ok(_) | Err(Errno::NOTSUP) => {}

@@ -22,9 +22,9 @@ use bytes::Bytes;
 use rustix::fs::{Advice, FsWord, SeekFrom, fadvise, fstatfs, seek};
 use rustix::io::{ReadWriteFlags, preadv2};
 
-use crate::codec::buffers::Buffer;
-use crate::env::disk::{Access, DirItem, Disk, DiskFile, DiskSpace};
-use crate::env::simulated;
+use crate::disk::{Access, DirItem, Disk, DiskFile, DiskSpace};
+use crate::simulated;
+use okapifs_protocol::codec::buffers::Buffer;
 
 /// The filesystem type that statfs(2) reports for ZFS.
 const ZFS: FsWord = 0x2fc1_2fc1;
@@ -36,24 +36,24 @@ const DIRECT_READ_MIN: usize = 256 << 10;
 const FOLIO_BYTES_MAX: u64 = 2 << 20;
 
 /// Returns the disk whose root is `dir`.
-pub(crate) fn at(dir: &Path) -> Arc<dyn Disk> {
+pub fn at(dir: &Path) -> Arc<dyn Disk> {
     simulated!(process => Arc::new(process.machine.disk(dir)));
     Arc::new(SystemDisk::new(dir))
 }
 
 /// The files below one directory.
-pub(crate) struct SystemDisk {
+pub struct SystemDisk {
     root: PathBuf,
 }
 
 impl SystemDisk {
     /// Creates a disk in the directory `root`, which must exist.
-    pub(crate) fn new(root: &Path) -> Self {
+    pub fn new(root: &Path) -> Self {
         Self { root: root.to_owned() }
     }
 
     /// Opens a file at any path for inspection. The file may be read-only.
-    pub(crate) fn open_to_look(path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+    pub fn open_to_look(path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let cached = File::open(path)?;
         let direct = None;
         Ok(Arc::new(Opened { cached, direct }))

@@ -36,7 +36,7 @@ struct Extent {
 struct Request(Header, [Extent; 32]);
 
 /// Returns how many of the file's bytes are shared, or 0 if the filesystem does not report that.
-pub(crate) fn shared_bytes(file: &File) -> u64 {
+pub fn shared_bytes(file: &File) -> u64 {
     let (mut request, mut start, mut bytes) = (Request::default(), 0, 0);
     loop {
         let capacity = request.1.len() as u32;

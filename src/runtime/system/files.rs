@@ -6,11 +6,11 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The mode of files that all users may read.
-pub(crate) const PUBLIC: u32 = 0o644;
+pub const PUBLIC: u32 = 0o644;
 /// The mode of programs that all users may run.
-pub(crate) const EXECUTABLE: u32 = 0o755;
+pub const EXECUTABLE: u32 = 0o755;
 /// Mode of files with secrets.
-pub(crate) const SECRET: u32 = 0o600;
+pub const SECRET: u32 = 0o600;
 
 /// Writes `bytes` to `path`, durably and atomically: to a temporary file beside it, which is synced
 /// and renamed, and then the directory is synced. The file never exists with another mode than
@@ -24,14 +24,14 @@ pub(crate) const SECRET: u32 = 0o600;
 ///
 /// The message includes the path. The old file is left unchanged, unless syncing the directory
 /// fails after the rename. In that case the new file is in place, but a crash may undo the rename.
-pub(crate) fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     update_atomic(path, mode, || Ok(Some(bytes))).map(drop)
 }
 
 /// Like [`write_atomic`], but calls `content` once it is this writer's turn, so that it can read the
 /// file without losing another writer's change. It must not write into the same directory. Returns
 /// false if there was nothing to write.
-pub(crate) fn update_atomic<B: AsRef<[u8]>, E: From<io::Error>>(
+pub fn update_atomic<B: AsRef<[u8]>, E: From<io::Error>>(
     path: &Path,
     mode: u32,
     content: impl FnOnce() -> Result<Option<B>, E>,
@@ -51,7 +51,7 @@ pub(crate) fn update_atomic<B: AsRef<[u8]>, E: From<io::Error>>(
 /// # Errors
 ///
 /// Returns the error of unlink(2), with the path in the message.
-pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
+pub fn remove_if_exists(path: &Path) -> io::Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             let message = format!("{} cannot be removed: {error}", path.display());
@@ -66,7 +66,7 @@ pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
 /// # Errors
 ///
 /// Fails if the directory cannot be opened or synced.
-pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 

@@ -12,10 +12,10 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::env::simulated;
+use crate::simulated;
 
 /// The maximum number of bytes read from a lock file, which contains a process ID.
-pub(crate) const PID_BYTES_MAX: u64 = 20;
+pub const PID_BYTES_MAX: u64 = 20;
 
 /// Why a lock was not taken.
 #[derive(Debug, thiserror::Error)]
@@ -43,13 +43,13 @@ pub enum LockError {
 
 /// A data directory that belongs to this process until the value is dropped or the process ends.
 #[derive(Debug)]
-pub(crate) struct DirLock {
+pub struct DirLock {
     _file: File,
 }
 
 impl DirLock {
     /// Takes the lock `dir/lock` and writes the process's id into it. Does not wait.
-    pub(crate) fn take(dir: &Path) -> Result<Self, LockError> {
+    pub fn take(dir: &Path) -> Result<Self, LockError> {
         let file = take(&dir.join("lock"), dir)?;
         Ok(Self { _file: file })
     }
@@ -59,7 +59,7 @@ impl DirLock {
 /// process ends, however it ends. Dropping removes the file, unless other processes may hold the
 /// lock too.
 #[derive(Debug)]
-pub(crate) struct RunLock {
+pub struct RunLock {
     path: PathBuf,
     file: File,
     is_shared: bool,
@@ -67,31 +67,31 @@ pub(crate) struct RunLock {
 
 impl RunLock {
     /// Makes the file and locks it. Does not wait.
-    pub(crate) fn create(path: &Path) -> Result<Self, LockError> {
+    pub fn create(path: &Path) -> Result<Self, LockError> {
         let file = take(path, path)?;
         Ok(Self { path: path.to_owned(), file, is_shared: false })
     }
 
     /// Continues the lock of another process, which has called [`Self::share`].
-    pub(crate) fn inherit(path: &Path, descriptor: OwnedFd) -> Self {
+    pub fn inherit(path: &Path, descriptor: OwnedFd) -> Self {
         Self { path: path.to_owned(), file: descriptor.into(), is_shared: true }
     }
 
     /// Returns a descriptor for another process. The lock lasts as long as any copy of it.
-    pub(crate) fn share(&mut self) -> io::Result<OwnedFd> {
+    pub fn share(&mut self) -> io::Result<OwnedFd> {
         self.is_shared = true;
         self.file.as_fd().try_clone_to_owned()
     }
 
     /// Records that no other process will need the lock.
-    pub(crate) fn unshare(&mut self) {
+    pub fn unshare(&mut self) {
         self.is_shared = false;
     }
 
     /// Returns true if the lock at `path` is free, which means that its process is dead. A lock
     /// that cannot be checked counts as held, because declaring a live process dead would lose its
     /// data.
-    pub(crate) fn is_free(path: &Path) -> bool {
+    pub fn is_free(path: &Path) -> bool {
         match File::open(path) {
             Ok(file) => is_unlocked(&file).unwrap_or(false),
             Err(error) => error.kind() == io::ErrorKind::NotFound,
@@ -114,19 +114,19 @@ impl Drop for RunLock {
 /// Lets the processes on one filesystem take turns, whichever directories they use. They lock its
 /// topmost directory with flock(2), which needs no write permission and leaves no file behind.
 #[derive(Debug)]
-pub(crate) struct Turns {
+pub struct Turns {
     root: PathBuf,
 }
 
 /// The turn of this process, until the value is dropped or the process ends.
 #[derive(Debug)]
-pub(crate) struct Turn {
+pub struct Turn {
     _root: File,
 }
 
 impl Turns {
     /// Takes turns with all processes on the filesystem that contains `dir`.
-    pub(crate) fn on_filesystem_of(dir: &Path) -> io::Result<Self> {
+    pub fn on_filesystem_of(dir: &Path) -> io::Result<Self> {
         simulated!(_ => Ok(Self::in_dir(dir)));
         let mut root = dir.canonicalize()?;
         let device = root.metadata()?.dev();
@@ -139,7 +139,7 @@ impl Turns {
     }
 
     /// Takes turns with all processes that pass the same directory.
-    pub(crate) fn in_dir(dir: &Path) -> Self {
+    pub fn in_dir(dir: &Path) -> Self {
         Self { root: dir.to_owned() }
     }
 
@@ -148,7 +148,7 @@ impl Turns {
     /// # Errors
     ///
     /// Fails if open(2) or flock(2) fails.
-    pub(crate) fn try_take(&self) -> io::Result<Option<Turn>> {
+    pub fn try_take(&self) -> io::Result<Option<Turn>> {
         let root = File::open(&self.root)?;
         match root.try_lock() {
             Ok(()) => Ok(Some(Turn { _root: root })),
@@ -163,14 +163,14 @@ impl Turns {
 /// at any time whether the child is alive, even if the parent died before it could record the
 /// child.
 #[derive(Debug)]
-pub(crate) struct BirthLock {
+pub struct BirthLock {
     file: File,
 }
 
 impl BirthLock {
     /// Creates and locks the file for a child that is about to start. Does not wait. Dropping the
     /// value leaves the lock to the child, if there is one.
-    pub(crate) fn take(path: &Path) -> Result<Self, LockError> {
+    pub fn take(path: &Path) -> Result<Self, LockError> {
         let failed = |error| LockError::Failed { path: path.to_owned(), error };
         let mut file = open(path).map_err(failed)?;
         if !try_lock(&file).map_err(failed)? {
@@ -181,7 +181,7 @@ impl BirthLock {
     }
 
     /// The descriptor, for [`Self::hand_over`].
-    pub(crate) fn descriptor(&self) -> RawFd {
+    pub fn descriptor(&self) -> RawFd {
         self.file.as_raw_fd()
     }
 
@@ -193,7 +193,7 @@ impl BirthLock {
     /// # Errors
     ///
     /// Fails if `close_range(2)` (Linux 5.11), fcntl(2) or write(2) fails.
-    pub(crate) fn hand_over(descriptor: RawFd) -> io::Result<()> {
+    pub fn hand_over(descriptor: RawFd) -> io::Result<()> {
         let mut digits = [b'\n'; PID_BYTES_MAX as usize];
         let mut begin = digits.len() - 1;
         let mut rest = std::process::id();
@@ -214,7 +214,7 @@ impl BirthLock {
     }
 
     /// The process that holds the lock at `path`; `None` when none does.
-    pub(crate) fn holder(path: &Path) -> Option<u32> {
+    pub fn holder(path: &Path) -> Option<u32> {
         let mut file = File::open(path).ok()?;
         let is_held = !is_unlocked(&file).unwrap_or(true);
         if is_held { read_pid(&mut file) } else { None }
@@ -299,7 +299,7 @@ fn try_lock(file: &File) -> io::Result<bool> {
 }
 
 /// Returns true if [`try_lock`] would succeed, without taking the lock.
-pub(crate) fn is_unlocked(file: &File) -> io::Result<bool> {
+pub fn is_unlocked(file: &File) -> io::Result<bool> {
     let mut lock = whole_file();
     lock_call(file, libc::F_OFD_GETLK, &mut lock)?;
     Ok(i32::from(lock.l_type) == libc::F_UNLCK)

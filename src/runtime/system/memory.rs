@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 /// Returns the machine's memory, or the lowest limit of this process's cgroups if that is less.
-pub(crate) fn available_bytes() -> u64 {
+pub fn available_bytes() -> u64 {
     available_below(Path::new("/"))
 }
 

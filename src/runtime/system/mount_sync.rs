@@ -15,7 +15,7 @@ const SYNC: Opcode = opcode::none(b'O', 0xa2);
 
 /// The ioctls of a mount. Both save all of its changes.
 #[derive(Clone, Copy)]
-pub(crate) enum SyncIoctl {
+pub enum SyncIoctl {
     /// Sent by [`sync_mount`].
     KeepLosses,
     /// Sent by [`sync_and_report`].
@@ -24,7 +24,7 @@ pub(crate) enum SyncIoctl {
 
 impl SyncIoctl {
     /// Decodes a command that the kernel has passed on.
-    pub(crate) fn of(command: u32) -> Option<Self> {
+    pub fn of(command: u32) -> Option<Self> {
         match command as Opcode {
             SYNC => Some(Self::KeepLosses),
             SYNC_AND_REPORT => Some(Self::ReportLosses),
@@ -35,7 +35,7 @@ impl SyncIoctl {
 
 /// Saves all changes on the mount of `dir`. Fails if any are lost meanwhile, or if an fsync of
 /// `dir` fails. The mount still keeps every loss for [`sync_and_report`].
-pub(crate) fn sync_mount(dir: &File) -> io::Result<()> {
+pub fn sync_mount(dir: &File) -> io::Result<()> {
     // The ioctl comes first, because it would miss a write that fails during the fsync.
     let saved = send::<SYNC>(dir);
     saved.and(dir.sync_all())
@@ -43,7 +43,7 @@ pub(crate) fn sync_mount(dir: &File) -> io::Result<()> {
 
 /// Saves all changes on the mount of `dir`. Fails if any were lost without a program being told.
 /// The mount then forgets those losses, so the caller must show the error.
-pub(crate) fn sync_and_report(dir: &File) -> io::Result<()> {
+pub fn sync_and_report(dir: &File) -> io::Result<()> {
     send::<SYNC_AND_REPORT>(dir)
 }
 

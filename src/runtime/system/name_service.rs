@@ -18,7 +18,7 @@ unsafe extern "C" {
 
 /// Makes a static program look up hosts in `/etc/hosts` and DNS only. Call it before any thread is
 /// started. The check is made at run time, because only the last step of a build is static.
-pub(crate) fn avoid_modules_if_static() {
+pub fn avoid_modules_if_static() {
     if getauxval(AT_BASE) == 0 {
         // SAFETY: both arguments are C strings that live for ever.
         let result = unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };

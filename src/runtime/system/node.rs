@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 
-use crate::env::simulated;
+use crate::simulated;
 
 /// One boot of one machine. Processes with the same `id` and `boot` can see each other's locks. A
 /// different `boot` means that all earlier processes are dead.

@@ -32,7 +32,7 @@ thread_local! {
 }
 
 /// Makes panics end this process from now on.
-pub(crate) fn make_fatal() {
+pub fn make_fatal() {
     let (report, contained) = (panic::take_hook(), AtomicU32::new(0));
     panic::set_hook(Box::new(move |info| {
         report(info);
@@ -46,7 +46,7 @@ pub(crate) fn make_fatal() {
 }
 
 /// Runs work whose panic leaves the rest of the process intact. Returns `None` if it panics.
-pub(crate) fn contain<T>(work: impl FnOnce() -> T) -> Option<T> {
+pub fn contain<T>(work: impl FnOnce() -> T) -> Option<T> {
     let before = IS_CONTAINED.replace(true);
     let done = panic::catch_unwind(AssertUnwindSafe(work));
     IS_CONTAINED.set(before);
@@ -54,7 +54,7 @@ pub(crate) fn contain<T>(work: impl FnOnce() -> T) -> Option<T> {
 }
 
 /// [`contain`] for a future.
-pub(crate) async fn contain_future<T>(work: impl Future<Output = T>) -> Option<T> {
+pub async fn contain_future<T>(work: impl Future<Output = T>) -> Option<T> {
     let mut work = pin!(work);
     poll_fn(|context| match contain(|| work.as_mut().poll(context)) {
         Some(polled) => polled.map(Some),
@@ -66,7 +66,7 @@ pub(crate) async fn contain_future<T>(work: impl Future<Output = T>) -> Option<T
 /// Keeps one of the runtime's threads for blocking work alive. While threads cannot be started,
 /// tokio then queues such work instead of panicking, so a mount keeps its open files and unsaved
 /// data. If the queue stops moving as well, the process ends.
-pub(crate) async fn keep_blocking_thread() {
+pub async fn keep_blocking_thread() {
     /// Longer than blocking work takes on a busy disk.
     const STUCK: Duration = Duration::from_secs(30);
     loop {

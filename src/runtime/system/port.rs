@@ -17,7 +17,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, soc
 /// An exclusive reservation of a port, which lasts until it is dropped. One process may listen on
 /// the port meanwhile.
 #[derive(Debug)]
-pub(crate) struct ReservedPort {
+pub struct ReservedPort {
     _socket: OwnedFd,
     address: String,
 }
@@ -28,7 +28,7 @@ impl ReservedPort {
     /// # Errors
     ///
     /// Returns `AddrInUse` if a socket uses the port, and other errors if the address is not local.
-    pub(crate) fn new(address: &str) -> io::Result<Self> {
+    pub fn new(address: &str) -> io::Result<Self> {
         Self::take(address, false)
     }
 
@@ -39,13 +39,13 @@ impl ReservedPort {
     ///
     /// Returns `AddrInUse` if a process listens on the port, and other errors if the address is not
     /// local.
-    pub(crate) fn again(address: &str) -> io::Result<Self> {
+    pub fn again(address: &str) -> io::Result<Self> {
         Self::take(address, true)
     }
 
     /// Returns `HOST:PORT` with the host as it was given, because a host name stays valid when its
     /// IP address changes.
-    pub(crate) fn address(&self) -> &str {
+    pub fn address(&self) -> &str {
         &self.address
     }
 

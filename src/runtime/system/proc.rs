@@ -9,35 +9,35 @@ use std::path::{Path, PathBuf};
 const PF_EXITING: u32 = 0x4;
 
 /// Returns the directory of a process or thread. `id` may be `self`.
-pub(crate) fn dir(id: impl Display) -> PathBuf {
+pub fn dir(id: impl Display) -> PathBuf {
     format!("/proc/{id}").into()
 }
 
 /// Returns the directories of a process's threads.
-pub(crate) fn threads(id: impl Display) -> io::Result<Vec<PathBuf>> {
+pub fn threads(id: impl Display) -> io::Result<Vec<PathBuf>> {
     fs::read_dir(dir(id).join("task"))?.map(|entry| Ok(entry?.path())).collect()
 }
 
 /// Some fields of the file `stat`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Stat {
-    pub(crate) name: String,
+pub struct Stat {
+    pub name: String,
     /// `R` while it runs, `S` in interruptible sleep, `T` or `t` while stopped, and so on.
-    pub(crate) state: char,
-    pub(crate) is_exiting: bool,
+    pub state: char,
+    pub is_exiting: bool,
     /// When it started, in clock ticks since boot.
-    pub(crate) started: u64,
+    pub started: u64,
     /// In the form of waitpid(2).
-    pub(crate) exit_status: i32,
+    pub exit_status: i32,
 }
 
 impl Stat {
     /// Returns `None` if the process or thread is gone.
-    pub(crate) fn read(dir: &Path) -> Option<Self> {
+    pub fn read(dir: &Path) -> Option<Self> {
         Self::parse(&String::from_utf8_lossy(&fs::read(dir.join("stat")).ok()?))
     }
 
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         // The name may contain any character.
         let (name, rest) = text.split_once('(')?.1.rsplit_once(')')?;
         let field = |number: usize| rest.split_ascii_whitespace().nth(number - 3);
@@ -50,25 +50,25 @@ impl Stat {
         })
     }
 
-    pub(crate) fn is_dead(&self) -> bool {
+    pub fn is_dead(&self) -> bool {
         matches!(self.state, 'Z' | 'X')
     }
 }
 
 /// Reads the file `status` of a process or thread.
-pub(crate) fn status(id: impl Display) -> Option<String> {
+pub fn status(id: impl Display) -> Option<String> {
     // The name in it may have any bytes.
     Some(String::from_utf8_lossy(&fs::read(dir(id).join("status")).ok()?).into_owned())
 }
 
 /// Returns how many bytes a process has read from files, whether or not they were cached.
-pub(crate) fn bytes_read(id: impl Display) -> Option<u64> {
+pub fn bytes_read(id: impl Display) -> Option<u64> {
     field(&fs::read_to_string(dir(id).join("io")).ok()?, "rchar")?.parse().ok()
 }
 
 /// Returns the inode numbers of the files on `device` (`MAJOR:MINOR`) of which a process or thread
 /// has a shared, writable mapping. Returns `None` if it is gone or may not be examined.
-pub(crate) fn mapped_for_writing(id: impl Display, device: &str) -> Option<Vec<u64>> {
+pub fn mapped_for_writing(id: impl Display, device: &str) -> Option<Vec<u64>> {
     let (major, minor) = device.split_once(':')?;
     let device = format!("{:02x}:{:02x}", major.parse::<u32>().ok()?, minor.parse::<u32>().ok()?);
     let inode = |line: &str| {
@@ -82,16 +82,16 @@ pub(crate) fn mapped_for_writing(id: impl Display, device: &str) -> Option<Vec<u
 }
 
 /// Returns a value from a file with lines of the form `Name: value`, such as `status` or `io`.
-pub(crate) fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+pub fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
 }
 
 /// Returns a set of signals or capabilities.
-pub(crate) fn mask(text: &str, name: &str) -> Option<u64> {
+pub fn mask(text: &str, name: &str) -> Option<u64> {
     u64::from_str_radix(field(text, name)?, 16).ok()
 }
 
-pub(crate) fn signal_bit(signal: i32) -> u64 {
+pub fn signal_bit(signal: i32) -> u64 {
     1 << (signal - 1)
 }
 

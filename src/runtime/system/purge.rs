@@ -20,12 +20,12 @@ type Check<'a> = &'a (dyn Fn(&Dir) -> Result<(), PathError> + Sync);
 
 impl Dir {
     /// Removes a name recursively.
-    pub(crate) fn remove_all(&self, name: &OsStr, removed: Removed) -> Result<(), PathError> {
+    pub fn remove_all(&self, name: &OsStr, removed: Removed) -> Result<(), PathError> {
         self.remove_all_checked(name, &|_| Ok(()), removed)
     }
 
     /// Like [`Self::remove_all`], with the check of [`Self::empty_checked`].
-    pub(crate) fn remove_all_checked(
+    pub fn remove_all_checked(
         &self,
         name: &OsStr,
         check: Check,
@@ -39,12 +39,12 @@ impl Dir {
     }
 
     /// Removes everything in this directory.
-    pub(crate) fn empty(&self, removed: Removed) -> Result<(), PathError> {
+    pub fn empty(&self, removed: Removed) -> Result<(), PathError> {
         self.empty_checked(&|_| Ok(()), removed)
     }
 
     /// Like [`Self::empty`], but checks each directory before it removes anything in it.
-    pub(crate) fn empty_checked(&self, check: Check, removed: Removed) -> Result<(), PathError> {
+    pub fn empty_checked(&self, check: Check, removed: Removed) -> Result<(), PathError> {
         let purge = Purge { device: self.metadata("")?.dev(), check, removed };
         purge.remove_trees(self, purge.remove_files(self)?, true)
     }

@@ -13,11 +13,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
 use super::files::remove_if_exists;
-use crate::env::task;
+use crate::task;
 
 /// The kinds of query that a process can answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Question {
+pub enum Question {
     /// A check that the process is alive.
     Alive,
     /// The process's metrics, in the Prometheus format.
@@ -33,7 +33,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers one kind of question on a socket until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Responder {
+pub struct Responder {
     /// `None` for an abstract socket.
     socket: Option<PathBuf>,
     task: tokio::task::JoinHandle<()>,
@@ -46,7 +46,7 @@ impl Responder {
     /// # Errors
     ///
     /// Fails if the socket cannot be created. The message includes its path.
-    pub(crate) fn start(
+    pub fn start(
         run_dir: &Path,
         question: Question,
         answer: impl Fn() -> Vec<u8> + Send + 'static,
@@ -59,7 +59,7 @@ impl Responder {
 
     /// Like `start`, but `answer` gets the connection, so that it can check the caller and read a
     /// request.
-    pub(crate) fn converse<F: Future<Output = io::Result<()>> + Send + 'static>(
+    pub fn converse<F: Future<Output = io::Result<()>> + Send + 'static>(
         run_dir: &Path,
         question: Question,
         answer: impl Fn(UnixStream) -> F + Send + 'static,
@@ -79,7 +79,7 @@ impl Responder {
     }
 
     /// Answers each connection to `listener` in a task of its own, without a time limit.
-    pub(crate) fn on<F: Future<Output = io::Result<()>> + Send + 'static>(
+    pub fn on<F: Future<Output = io::Result<()>> + Send + 'static>(
         listener: std::os::unix::net::UnixListener,
         answer: impl Fn(UnixStream) -> F + Send + 'static,
     ) -> io::Result<Self> {
@@ -114,25 +114,21 @@ async fn answer_all<F: Future<Output = io::Result<()>> + Send + 'static>(
 }
 
 /// Queries a process, and returns its complete answer.
-pub(crate) async fn ask(run_dir: &Path, pid: u32, question: Question) -> io::Result<Vec<u8>> {
+pub async fn ask(run_dir: &Path, pid: u32, question: Question) -> io::Result<Vec<u8>> {
     let mut stream = connect(run_dir, pid, question).await?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await?;
     Ok(answer)
 }
 
-pub(crate) async fn connect(
-    run_dir: &Path,
-    pid: u32,
-    question: Question,
-) -> io::Result<UnixStream> {
+pub async fn connect(run_dir: &Path, pid: u32, question: Question) -> io::Result<UnixStream> {
     let dir = File::open(run_dir)?;
     UnixStream::connect(short(&dir, pid, question)).await
 }
 
 /// Returns the IDs of the processes that have a socket for `question` in `run_dir`, including any
 /// that died without removing it. The process that started last comes first.
-pub(crate) fn answering(run_dir: &Path, question: Question) -> Vec<u32> {
+pub fn answering(run_dir: &Path, question: Question) -> Vec<u32> {
     let entries = std::fs::read_dir(run_dir).into_iter().flatten().flatten();
     let pid = |entry: std::fs::DirEntry| {
         let found = entry.file_name().into_string().ok()?;
@@ -146,7 +142,7 @@ pub(crate) fn answering(run_dir: &Path, question: Question) -> Vec<u32> {
 }
 
 /// Removes the sockets of a dead process.
-pub(crate) fn forget(run_dir: &Path, pid: u32) {
+pub fn forget(run_dir: &Path, pid: u32) {
     for question in [Question::Alive, Question::Metrics, Question::Link, Question::Names] {
         forget_path(&run_dir.join(name(pid, question)));
     }

@@ -31,7 +31,7 @@ const REGION_BYTES: u64 = 1 << 30;
 const TOTAL_BYTES: u64 = HEADER_BYTES + CLASSES as u64 * REGION_BYTES;
 const ROW_HEADER_BYTES: u64 = size_of::<RowHeader>() as u64;
 
-pub(crate) type Key = (u32, u64, u64);
+pub type Key = (u32, u64, u64);
 
 #[repr(C)]
 struct Header {
@@ -60,7 +60,7 @@ struct Slot {
 }
 
 /// The mapped memory of a table.
-pub(crate) struct Memory {
+pub struct Memory {
     file: File,
     start: *mut u8,
 }
@@ -70,7 +70,7 @@ unsafe impl Send for Memory {}
 // SAFETY: as above.
 unsafe impl Sync for Memory {}
 
-pub(crate) struct SharedTable {
+pub struct SharedTable {
     memory: Arc<Memory>,
     index: BTreeMap<Key, Slot>,
     free: [BTreeSet<u64>; CLASSES],
@@ -80,7 +80,7 @@ pub(crate) struct SharedTable {
 }
 
 impl SharedTable {
-    pub(crate) fn create(name: &str) -> io::Result<Self> {
+    pub fn create(name: &str) -> io::Result<Self> {
         // The kernel would kill the process instead of returning an error.
         if getrlimit(Resource::Fsize).current.is_some_and(|limit| limit < TOTAL_BYTES) {
             return Err(io::ErrorKind::FileTooLarge.into());
@@ -91,7 +91,7 @@ impl SharedTable {
     }
 
     /// Opens the table of a process that no longer runs, and undoes its uncommitted changes.
-    pub(crate) fn open(descriptor: OwnedFd) -> io::Result<Self> {
+    pub fn open(descriptor: OwnedFd) -> io::Result<Self> {
         let memory = Arc::new(Memory::map(descriptor.into())?);
         let (index, free, removed) = Default::default();
         let mut table = Self { memory, index, free, removed, has_changed: false };
@@ -120,21 +120,21 @@ impl SharedTable {
         Ok(())
     }
 
-    pub(crate) fn memory(&self) -> &Arc<Memory> {
+    pub fn memory(&self) -> &Arc<Memory> {
         &self.memory
     }
 
-    pub(crate) fn get(&self, key: Key) -> Option<&[u8]> {
+    pub fn get(&self, key: Key) -> Option<&[u8]> {
         self.index.get(&key).map(|slot| self.value(*slot))
     }
 
-    pub(crate) fn range(&self, keys: impl RangeBounds<Key>) -> impl Iterator<Item = (Key, &[u8])> {
+    pub fn range(&self, keys: impl RangeBounds<Key>) -> impl Iterator<Item = (Key, &[u8])> {
         self.index.range(keys).map(|(key, slot)| (*key, self.value(*slot)))
     }
 
     /// Sets a row to the concatenation of `parts`. If it does not fit, the table is no longer
     /// [complete](Memory::is_complete).
-    pub(crate) fn put(&mut self, key: Key, parts: &[&[u8]]) {
+    pub fn put(&mut self, key: Key, parts: &[&[u8]]) {
         let length: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let Some(slot) = self.allocate(length) else {
             self.memory.header().dropped.fetch_add(1, SeqCst);
@@ -161,23 +161,23 @@ impl SharedTable {
         }
     }
 
-    pub(crate) fn remove(&mut self, key: Key) {
+    pub fn remove(&mut self, key: Key) {
         if let Some(old) = self.index.remove(&key) {
             self.retire(old);
         }
     }
 
     /// Returns the version that the next commit publishes.
-    pub(crate) fn version(&self) -> u64 {
+    pub fn version(&self) -> u64 {
         self.memory.header().version.load(Relaxed) + 1
     }
 
-    pub(crate) fn has_changed(&self) -> bool {
+    pub fn has_changed(&self) -> bool {
         self.has_changed
     }
 
     /// Publishes all changes since the last commit at once.
-    pub(crate) fn commit(&mut self) {
+    pub fn commit(&mut self) {
         self.memory.header().version.fetch_add(1, SeqCst);
         self.has_changed = false;
         for slot in self.removed.drain(..) {
@@ -186,7 +186,7 @@ impl SharedTable {
     }
 
     /// Returns the memory of the free slots at the end of each region to the kernel.
-    pub(crate) fn trim(&mut self) -> io::Result<()> {
+    pub fn trim(&mut self) -> io::Result<()> {
         for (class, free) in self.free.iter_mut().enumerate() {
             let used = &self.memory.header().used[class];
             let mut number = used.load(Relaxed);
@@ -248,7 +248,7 @@ impl Slot {
 }
 
 impl Memory {
-    pub(crate) fn map(file: File) -> io::Result<Self> {
+    pub fn map(file: File) -> io::Result<Self> {
         if file.metadata()?.len() != TOTAL_BYTES {
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -263,16 +263,16 @@ impl Memory {
         Ok(memory)
     }
 
-    pub(crate) fn descriptor(&self) -> BorrowedFd<'_> {
+    pub fn descriptor(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
 
     /// Returns one of eight numbers that are independent of the rows, and start at 0.
-    pub(crate) fn word(&self, number: usize) -> &AtomicU64 {
+    pub fn word(&self, number: usize) -> &AtomicU64 {
         &self.header().words[number]
     }
 
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.header().dropped.load(SeqCst) == 0
     }
 
@@ -303,8 +303,8 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
-    use crate::env::random::Random;
-    use crate::env::sim::SeededRandom;
+    use crate::random::Random;
+    use crate::sim::SeededRandom;
 
     fn reopen(table: SharedTable) -> SharedTable {
         SharedTable::open(table.memory.descriptor().try_clone_to_owned().unwrap()).unwrap()

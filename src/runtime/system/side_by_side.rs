@@ -17,7 +17,7 @@ struct Queue<J, E> {
 
 /// Runs all jobs in parallel, including the further jobs that `work` returns. No job starts after
 /// an error.
-pub(crate) fn side_by_side<J: Send, E: Send>(
+pub fn side_by_side<J: Send, E: Send>(
     jobs: impl IntoIterator<Item = J>,
     work: impl Fn(J) -> Result<Vec<J>, E> + Sync,
 ) -> Result<(), E> {
@@ -58,7 +58,7 @@ fn on_threads<J: Send, E: Send>(
 }
 
 /// Like `side_by_side`, for jobs that produce no further jobs.
-pub(crate) fn each_side_by_side<J: Send, E: Send>(
+pub fn each_side_by_side<J: Send, E: Send>(
     jobs: impl IntoIterator<Item = J>,
     work: impl Fn(J) -> Result<(), E> + Sync,
 ) -> Result<(), E> {

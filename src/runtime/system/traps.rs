@@ -1,4 +1,4 @@
-//! Lets a system test kill a debug build at a [`sometimes!`](crate::env::sometimes) mark, because a
+//! Lets a system test kill a debug build at a [`sometimes!`](crate::sometimes) mark, because a
 //! kill at a random moment rarely hits a short window.
 //!
 //! The test starts the processes with `OKAPIFS_TEST_TRAPS=DIR`. It sets a trap by creating a file

@@ -27,18 +27,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::codec::fields::u32_at;
-use crate::env::disk::{Access, Disk, DiskFile, is_damage, remove_if_present, retry_read};
-use crate::server::store::notes::unless_damaged;
-use crate::types::limits::FRAME_HEADER_MAX;
-use crate::types::{ClusterId, OpSeq, ServerId};
-use crate::wire::backup::{Ask, Part, Progress, Turn};
-use crate::wire::{decode, encode};
+use crate::store::notes::unless_damaged;
+use okapifs_protocol::codec::fields::u32_at;
+use okapifs_protocol::types::limits::FRAME_HEADER_MAX;
+use okapifs_protocol::types::{ClusterId, OpSeq, ServerId};
+use okapifs_protocol::wire::backup::{Ask, Part, Progress, Turn};
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::disk::{Access, Disk, DiskFile, is_damage, remove_if_present, retry_read};
 
 /// The directory of backups, relative to the server's directory.
 pub(crate) const DIR: &str = "backup";
 /// The path of the complete backup, relative to the server's directory.
-pub(crate) const PATH: &str = "backup/metadata";
+pub const PATH: &str = "backup/metadata";
 const PATH_NEW: &str = "backup/metadata.new";
 const SET_ASIDE: &str = "before-";
 
@@ -258,7 +258,7 @@ impl Log {
 }
 
 /// Reads a backup from its beginning.
-pub(crate) struct Reader {
+pub struct Reader {
     file: Arc<dyn DiskFile>,
     length: u64,
     /// The offset of the next frame.
@@ -269,7 +269,7 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Reads the header. Returns `None` if the file is not a backup that this release can read.
-    pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<Option<Self>> {
+    pub fn open(file: Arc<dyn DiskFile>) -> io::Result<Option<Self>> {
         unless_damaged(PATH, retry_read(|| Self::try_open(Arc::clone(&file))))
     }
 
@@ -290,7 +290,7 @@ impl Reader {
     /// # Errors
     ///
     /// Returns I/O errors, except that unreadable sectors count as damage.
-    pub(crate) fn next(&mut self) -> io::Result<Option<Part>> {
+    pub fn next(&mut self) -> io::Result<Option<Part>> {
         unless_damaged(PATH, retry_read(|| self.try_next()))
     }
 
@@ -372,10 +372,10 @@ fn leave_free(disk: &dyn Disk, bytes: u64, eighths: u64) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::sim::disk::SimDisk;
-    use crate::types::{OpSeq, Timestamp};
-    use crate::wire::backup::Mark;
-    use crate::wire::formats::{Format, check};
+    use okapifs_protocol::types::{OpSeq, Timestamp};
+    use okapifs_protocol::wire::backup::Mark;
+    use okapifs_protocol::wire::formats::{Format, check};
+    use okapifs_runtime::sim::disk::SimDisk;
 
     const CLUSTER: ClusterId = ClusterId(7);
 

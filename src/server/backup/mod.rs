@@ -3,7 +3,7 @@
 //! If all monitors are lost, only the servers' disks remain: the shards have the data, and this
 //! backup has the names ([`file`](mod@file) describes the format). The server does not interpret
 //! the backup. Every second it reports its progress to the leader and appends the reply
-//! ([`wire::backup`](crate::wire::backup)). As long as there is more to append, it asks again at
+//! ([`wire::backup`](okapifs_protocol::wire::backup)). As long as there is more to append, it asks again at
 //! once.
 //!
 //! The server asks only while it also trusts the monitors' orders to delete garbage. Monitors with
@@ -11,8 +11,8 @@
 //! that is left of the newer state. After a recovery, the old backup is set aside for the same
 //! reason, and a new one begins.
 
-pub(crate) mod file;
-pub(crate) mod reporter;
+pub mod file;
+pub mod reporter;
 
 use std::io;
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use parking_lot::Mutex;
 
 use self::file::Backup;
 use super::shared::Shared;
-use crate::env::disk::Disk;
-use crate::env::system::monitors::MonitorLinks;
-use crate::env::task;
-use crate::wire::backup::Turn;
-use crate::wire::metadata::{Request, Response};
+use okapifs_protocol::wire::backup::Turn;
+use okapifs_protocol::wire::metadata::{Request, Response};
+use okapifs_runtime::disk::Disk;
+use okapifs_runtime::net::monitors::MonitorLinks;
+use okapifs_runtime::task;
 
 /// How often a server that has a backup polls the leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

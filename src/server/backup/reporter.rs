@@ -8,11 +8,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::file::{self, Reader};
-use crate::env::disk::{Access, Disk, DiskFile};
-use crate::server::witness::{Witness, WitnessFile};
-use crate::types::{ClusterId, OpSeq};
-use crate::wire::backup::Change;
-use crate::wire::recovery::{Report, State};
+use crate::witness::{Witness, WitnessFile};
+use okapifs_protocol::types::{ClusterId, OpSeq};
+use okapifs_protocol::wire::backup::Change;
+use okapifs_protocol::wire::recovery::{Report, State};
+use okapifs_runtime::disk::{Access, Disk, DiskFile};
 
 /// Frames are added to one reply until it has this many bytes.
 const REPLY_BYTES: u64 = 512 << 10;
@@ -21,7 +21,7 @@ const REPLY_BYTES: u64 = 512 << 10;
 type Found = (Arc<dyn DiskFile>, u64);
 
 /// Reads a server's backups. All calls block. None of them writes, so the server may be running.
-pub(crate) struct Reporter {
+pub struct Reporter {
     disk: Arc<dyn Disk>,
     cluster: ClusterId,
     /// The backups of the latest report. They stay open, so they can still be
@@ -30,13 +30,13 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    pub(crate) fn new(disk: Arc<dyn Disk>, cluster: ClusterId) -> Self {
+    pub fn new(disk: Arc<dyn Disk>, cluster: ClusterId) -> Self {
         Self { disk, cluster, found: Mutex::default() }
     }
 
     /// Reads all backups to their end, and reports the records whose keys begin with a `prefix`.
     /// The caller adds the server's name and notice.
-    pub(crate) fn report(&self, prefixes: &[Vec<u8>]) -> io::Result<Report> {
+    pub fn report(&self, prefixes: &[Vec<u8>]) -> io::Result<Report> {
         let Witness { settled, obeyed, .. } = WitnessFile::read(&*self.disk)?.saved;
         let (mut states, mut found) = (Vec::new(), BTreeMap::new());
         // The current backup comes first, so it is not missed if it is set aside meanwhile.
@@ -84,7 +84,7 @@ impl Reporter {
     }
 
     /// Returns the next changes of a backup from the latest report, and the offset after them.
-    pub(crate) fn read(&self, backup: OpSeq, offset: u64) -> io::Result<(Vec<Change>, u64)> {
+    pub fn read(&self, backup: OpSeq, offset: u64) -> io::Result<(Vec<Change>, u64)> {
         let gone = || io::Error::other("the backup has changed since it was examined");
         let (file, end) = self.found.lock().get(&backup).cloned().ok_or_else(gone)?;
         let mut reader = Reader::open(file)?.ok_or_else(gone)?;

@@ -29,7 +29,7 @@
 //!   (Normal lag cannot cause this, because a leader applies all committed entries before it
 //!   answers.) So the server deletes nothing from then on, until an administrator confirms that the
 //!   restored state is authoritative. The server registers and reports the state that it has seen,
-//!   which starts a new [incarnation](crate::types::Incarnation). The new incarnation's numbers
+//!   which starts a new [incarnation](okapifs_protocol::types::Incarnation). The new incarnation's numbers
 //!   tell every other server the same whenever it returns, however long it was cut off.
 //! * *Recovery.* A server that follows `okapifs recover` spares all older shards until an
 //!   administrator allows deleting, and deletes newer ones as usual.
@@ -42,10 +42,10 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use crate::types::timing::{HEARTBEAT_INTERVAL, MONITORS_TIMEOUT};
-use crate::types::{Epoch, Incarnation, OpSeq, RecoveryNotice, ServerId, StripeId};
-use crate::wire::servers::{HeartbeatReply, Listing, Registered};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::types::timing::{HEARTBEAT_INTERVAL, MONITORS_TIMEOUT};
+use okapifs_protocol::types::{Epoch, Incarnation, OpSeq, RecoveryNotice, ServerId, StripeId};
+use okapifs_protocol::wire::servers::{HeartbeatReply, Listing, Registered};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// The minimum time between a heartbeat and an early one that carries urgent reports.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(100);

@@ -1,10 +1,10 @@
 //! Tests of a server's behaviour when the monitors answer, are silent, or have an older state.
 
 use super::*;
-use crate::env::fixtures::{ms, shard};
-use crate::server::tests::reply;
-use crate::types::{Incarnation, ShardIndex, StripeId, TicketKey};
-use crate::wire::servers::Listing;
+use crate::tests::reply;
+use okapifs_protocol::types::{Incarnation, ShardIndex, StripeId, TicketKey};
+use okapifs_protocol::wire::servers::Listing;
+use okapifs_runtime::fixtures::{ms, shard};
 
 const END: ShardId = ShardId { stripe: StripeId(u64::MAX), index: ShardIndex(0) };
 

@@ -36,10 +36,10 @@ use self::rounds::Rounds;
 use self::state::ScrubState;
 use super::shared::Shared;
 use super::store::DiskState;
-use crate::env::system::panics;
-use crate::env::worker::{self, Event, Next, Queue};
-use crate::types::ShardIndex;
-use crate::wire::shards::{ShardId, Verdict};
+use okapifs_protocol::types::ShardIndex;
+use okapifs_protocol::wire::shards::{ShardId, Verdict};
+use okapifs_runtime::system::panics;
+use okapifs_runtime::worker::{self, Event, Next, Queue};
 
 /// The period of the walk over the heads, unless the walk over the blocks has a shorter one.
 const HEADS_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);

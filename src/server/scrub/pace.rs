@@ -82,7 +82,7 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::at;
+    use okapifs_runtime::fixtures::at;
 
     const DAY: Duration = Duration::from_secs(86_400);
 

@@ -16,10 +16,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::server::store::notes::{sealed, unsealed};
-use crate::types::{ShardIndex, StripeId, Timestamp};
-use crate::wire::servers::Scrubbed;
-use crate::wire::shards::ShardId;
+use crate::store::notes::{sealed, unsealed};
+use okapifs_protocol::types::{ShardIndex, StripeId, Timestamp};
+use okapifs_protocol::wire::servers::Scrubbed;
+use okapifs_protocol::wire::shards::ShardId;
 
 pub(super) const PATH: &str = "scrub";
 const TITLE: &str = "okapifs scrub";

@@ -6,7 +6,7 @@
 
 use super::Store;
 use super::index::{Condition, Place, Record};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::wire::shards::ShardId;
 
 /// The location of a stray copy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

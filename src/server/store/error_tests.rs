@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use super::tests::*;
 use super::*;
-use crate::codec::shard::build;
-use crate::env::fixtures::ident;
-use crate::env::sim::DiskErrors;
-use crate::env::sim::disk::SimDisk;
-use crate::types::Codec;
+use okapifs_protocol::codec::shard::build;
+use okapifs_protocol::types::Codec;
+use okapifs_runtime::fixtures::ident;
+use okapifs_runtime::sim::DiskErrors;
+use okapifs_runtime::sim::disk::SimDisk;
 
 fn retry_all(store: &Store) {
     while store.retry_next() {}

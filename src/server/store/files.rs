@@ -21,12 +21,12 @@ use super::WriteFailed;
 use super::deletion::Stray;
 use super::group::GroupSync;
 use super::opened::keep_open;
-use crate::codec::shard::{BadShard, Head, Header};
-use crate::env::disk::{Access, Disk, DiskFile, remove_if_present};
-use crate::server::metrics;
-use crate::types::limits::BLOCK;
-use crate::types::{ShardIndex, StripeId};
-use crate::wire::shards::ShardId;
+use crate::metrics;
+use okapifs_protocol::codec::shard::{BadShard, Head, Header};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{ShardIndex, StripeId};
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::disk::{Access, Disk, DiskFile, remove_if_present};
 
 /// The directory of shard files.
 pub(super) const SHARDS: &str = "shards";

@@ -24,20 +24,22 @@ use bincode::{Decode, Encode};
 
 use super::Store;
 use super::index::{Condition, Entry, Place, Unsaved};
-use crate::env::disk::{Access, Disk, DiskFile};
-use crate::env::knob;
-use crate::types::limits::BLOCK;
-use crate::types::{ClusterId, ShardHash};
-use crate::wire::scan::ScanStage;
-use crate::wire::shards::ShardId;
-use crate::wire::{decode, encode};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{ClusterId, ShardHash};
+use okapifs_protocol::wire::scan::ScanStage;
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::disk::{Access, Disk, DiskFile};
+use okapifs_runtime::knob;
 
-pub(crate) const PATH: &str = "heads";
+pub const PATH: &str = "heads";
 const TEMPORARY: &str = "heads.tmp";
 const MAGIC: [u8; 8] = *b"OKAPIHD1";
 const FRAME_BYTES: usize = MAGIC.len() + 8;
 /// The most shards in one piece. (Tests fill several.)
-const PIECE_SHARDS: usize = if cfg!(test) { 8 } else { 8192 };
+fn piece_shards() -> usize {
+    super::small_in_tests(8192, 8)
+}
 /// An encoded [`CachedHead`] is shorter than this.
 const HEAD_BYTES_MAX: u64 = 48;
 const BODY_BYTES_MAX: u32 = 1 << 20;
@@ -148,7 +150,7 @@ impl Store {
         while let Some(from) = next {
             let index = self.index.read();
             let mut rest = index.iter_from(from);
-            let heads = rest.by_ref().take(PIECE_SHARDS).filter_map(CachedHead::new).collect();
+            let heads = rest.by_ref().take(piece_shards()).filter_map(CachedHead::new).collect();
             next = rest.next().map(|(id, _)| id);
             drop(rest);
             drop(index);

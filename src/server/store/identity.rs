@@ -17,8 +17,8 @@
 use std::io;
 
 use super::notes::{self, sealed, unsealed};
-use crate::env::disk::Disk;
-use crate::types::{ClusterId, Epoch, Incarnation, OpSeq, ServerId};
+use okapifs_protocol::types::{ClusterId, Epoch, Incarnation, OpSeq, ServerId};
+use okapifs_runtime::disk::Disk;
 
 pub(super) const PATH: &str = "identity";
 const TITLE: &str = "okapifs server directory";

@@ -8,9 +8,9 @@
 //! * `used_bytes` is the total length of all images whose heads are known.
 
 use super::sorted::{Keyed, Sorted};
-use crate::types::limits::BLOCK;
-use crate::types::{ShardHash, ShardIndex, StripeId};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{ShardHash, ShardIndex, StripeId};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// The index entry of a stored shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

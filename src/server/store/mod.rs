@@ -29,8 +29,8 @@ mod heads;
 mod identity;
 mod index;
 pub(super) mod notes;
-pub(crate) mod offline_scan;
-pub(crate) mod opened;
+pub mod offline_scan;
+pub mod opened;
 mod packs;
 mod probe;
 mod scan;
@@ -52,8 +52,8 @@ use quick_cache::sync::Cache;
 
 use self::deletion::Stray;
 use self::files::Files;
-#[cfg(test)]
-pub(crate) use self::heads::PATH as HEADS;
+#[cfg(any(test, feature = "testing"))]
+pub use self::heads::PATH as HEADS;
 pub use self::identity::Identity;
 use self::index::{Condition, Entry, Index, Place};
 use self::packs::{PACKS, Packs};
@@ -61,18 +61,18 @@ pub(crate) use self::probe::{Activity, DiskState};
 pub(crate) use self::scan::Scan;
 use self::scan::{Retries, Retry};
 use self::shard_locks::ShardLocks;
-pub(crate) use self::space::Limits;
+pub use self::space::Limits;
 use self::space::{Capacity, Purpose};
-use crate::codec::checksum;
-use crate::codec::shard::Head;
-use crate::env::disk::{Access, Disk, DiskFile, is_damage, is_full};
-use crate::env::{is_small, sometimes};
-use crate::server::metrics;
-use crate::types::limits::BLOCK;
-use crate::types::{ClusterId, ShardHash, StripeId};
-use crate::wire::scan::ScanStage;
-use crate::wire::servers::Usage;
-use crate::wire::shards::{Refusal, ShardId, Verdict};
+use crate::metrics;
+use okapifs_protocol::codec::checksum;
+use okapifs_protocol::codec::shard::Head;
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{ClusterId, ShardHash, StripeId};
+use okapifs_protocol::wire::scan::ScanStage;
+use okapifs_protocol::wire::servers::Usage;
+use okapifs_protocol::wire::shards::{Refusal, ShardId, Verdict};
+use okapifs_runtime::disk::{Access, Disk, DiskFile, is_damage, is_full};
+use okapifs_runtime::{is_small, sometimes};
 
 /// The number of checksum tables that are cached, so that a small read needs only one disk access.
 /// A table is at most 8 KiB.
@@ -317,7 +317,7 @@ impl Store {
     /// # Errors
     ///
     /// After a [`Refusal`], the shard may or may not be stored.
-    pub fn put_new(&self, id: ShardId, image: &Bytes) -> Result<ShardHash, Refusal> {
+    pub(crate) fn put_new(&self, id: ShardId, image: &Bytes) -> Result<ShardHash, Refusal> {
         self.put_for(Purpose::New, id, image)
     }
 
@@ -559,7 +559,7 @@ impl Store {
     }
 
     /// Returns the shards that are known to be damaged, or a subset if there are many.
-    pub fn known_damage(&self) -> BTreeSet<ShardId> {
+    pub(crate) fn known_damage(&self) -> BTreeSet<ShardId> {
         let mut known = self.known_damage.lock();
         let index = self.index.read();
         let is_damaged = |entry: Entry| entry.condition == Condition::Damaged;
@@ -596,7 +596,7 @@ impl Store {
     /// # Errors
     ///
     /// Returns the I/O error, in which case the old note remains.
-    pub fn write_note(&self, path: &str, text: &str) -> io::Result<()> {
+    pub(crate) fn write_note(&self, path: &str, text: &str) -> io::Result<()> {
         notes::write(&*self.disk, path, text).inspect(|()| self.activity.lock().writes += 1)
     }
 
@@ -628,7 +628,7 @@ impl Store {
     }
 
     /// Returns the highest stripe ID of any stored shard.
-    pub fn latest_stripe(&self) -> Option<StripeId> {
+    pub(crate) fn latest_stripe(&self) -> Option<StripeId> {
         self.index.read().last().map(|shard| shard.stripe)
     }
 
@@ -654,7 +654,7 @@ impl Store {
     }
 
     /// Returns the shards that were found damaged since the last call.
-    pub fn take_lost(&self) -> Vec<ShardId> {
+    pub(crate) fn take_lost(&self) -> Vec<ShardId> {
         std::mem::take(&mut self.lost.lock())
     }
 
@@ -668,7 +668,7 @@ impl Store {
     /// # Errors
     ///
     /// Returns the I/O error, in which case the old identity stays in effect.
-    pub fn set_identity(&self, to: Identity) -> io::Result<()> {
+    pub(crate) fn set_identity(&self, to: Identity) -> io::Result<()> {
         let _writing = self.writing_identity.lock();
         let written = to.write(&*self.disk);
         self.activity.lock().writes += u64::from(written.as_ref().err().is_none_or(is_full));
@@ -868,4 +868,9 @@ fn failed(what: &str, error: &io::Error) -> Refusal {
     }
     log::error!("the server's disk could not be {what}: {error}");
     Refusal::Disk
+}
+
+/// Returns `small` in unit tests and in the simulator, so that little data reaches a limit.
+fn small_in_tests<T>(usual: T, small: T) -> T {
+    if cfg!(test) || okapifs_runtime::is_simulated() { small } else { usual }
 }

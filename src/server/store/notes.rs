@@ -4,18 +4,18 @@
 
 use std::io;
 
-use crate::env::disk::{Access, Disk, is_damage, retry_read};
+use okapifs_runtime::disk::{Access, Disk, is_damage, retry_read};
 
 /// The server never writes a longer note.
 const BYTES_MAX: u64 = 4096;
 
 /// Reads a note. Returns `None` if it is missing or repeated attempts cannot read it.
-pub(in crate::server) fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>> {
+pub(crate) fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>> {
     unless_damaged(path, try_read(disk, path))
 }
 
 /// Like [`read`], but fails if the note cannot be read.
-pub(in crate::server) fn try_read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>> {
+pub(crate) fn try_read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>> {
     let bytes = retry_read(|| {
         let file = disk.open(path, Access::Cached)?;
         let length = file.length()?.min(BYTES_MAX);
@@ -29,10 +29,7 @@ pub(in crate::server) fn try_read(disk: &dyn Disk, path: &str) -> io::Result<Opt
 }
 
 /// Treats a note that the disk cannot read as missing.
-pub(in crate::server) fn unless_damaged<T>(
-    path: &str,
-    read: io::Result<Option<T>>,
-) -> io::Result<Option<T>> {
+pub(crate) fn unless_damaged<T>(path: &str, read: io::Result<Option<T>>) -> io::Result<Option<T>> {
     match read {
         Err(error) if is_damage(&error) => {
             log::error!("the file {path} can no longer be read: {error}");
@@ -53,13 +50,13 @@ pub(super) fn write(disk: &dyn Disk, path: &str, text: &str) -> io::Result<()> {
 }
 
 /// Adds a checksum to these lines.
-pub(in crate::server) fn sealed(lines: String) -> String {
+pub(crate) fn sealed(lines: String) -> String {
     let crc = crc_fast::crc32_iscsi(lines.as_bytes());
     format!("{lines}crc {crc:08x}\n")
 }
 
 /// Returns a note's lines without the checksum, or `None` if the checksum does not match.
-pub(in crate::server) fn unsealed(text: &str) -> Option<&str> {
+pub(crate) fn unsealed(text: &str) -> Option<&str> {
     let (lines, _) = text.split_at_checked(text.rfind("crc ")?)?;
     (sealed(lines.to_owned()) == text).then_some(lines)
 }

@@ -13,15 +13,15 @@ use std::sync::Arc;
 use super::files::{self, QUARANTINE, SHARDS};
 use super::packs::{self, PACKS};
 use super::segment::{self, ImageState};
-use crate::codec::shard::{BadShard, Head};
-use crate::env::disk::DiskFile;
-use crate::env::system::disk::SystemDisk;
-use crate::types::limits::BLOCK;
-use crate::wire::shards::ShardId;
+use okapifs_protocol::codec::shard::{BadShard, Head};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::disk::DiskFile;
+use okapifs_runtime::system::disk::SystemDisk;
 
 /// A shard that was found in a server's directory. It may be damaged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct FoundShard {
+pub struct FoundShard {
     pub shard: ShardId,
     place: Place,
 }
@@ -35,7 +35,7 @@ enum Place {
 
 /// The contents of a server's directory.
 #[derive(Default, Debug)]
-pub(crate) struct OfflineScan {
+pub struct OfflineScan {
     /// The shards that were found, in no particular order.
     pub sightings: Vec<FoundShard>,
     /// One sentence for each file or directory that could not be read.
@@ -44,7 +44,7 @@ pub(crate) struct OfflineScan {
 
 /// Why a shard cannot be read at all.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unreadable {
+pub enum Unreadable {
     /// A disk operation failed.
     #[error(transparent)]
     Read(#[from] io::Error),
@@ -54,7 +54,7 @@ pub(crate) enum Unreadable {
 }
 
 /// A shard that is open for reading.
-pub(crate) struct OpenShard {
+pub struct OpenShard {
     /// The shard's header, pieces and checksums.
     pub head: Head,
     file: Arc<dyn DiskFile>,
@@ -63,12 +63,12 @@ pub(crate) struct OpenShard {
 }
 
 /// Returns true if `dir` looks like a server's directory.
-pub(crate) fn is_server_dir(dir: &Path) -> bool {
+pub fn is_server_dir(dir: &Path) -> bool {
     dir.join(SHARDS).is_dir() || dir.join(PACKS).is_dir()
 }
 
 /// Lists the shards in a server's directory.
-pub(crate) fn scan(dir: &Path) -> OfflineScan {
+pub fn scan(dir: &Path) -> OfflineScan {
     let mut scan = OfflineScan::default();
     let mut files = |dir: &Path, place| {
         for path in scan.list(dir) {
@@ -127,7 +127,7 @@ impl OpenShard {
     ///
     /// Returns [`Unreadable`] if the head cannot be read. Damaged data is detected only when it is
     /// read.
-    pub(crate) fn open(dir: &Path, sighting: FoundShard) -> Result<Self, Unreadable> {
+    pub fn open(dir: &Path, sighting: FoundShard) -> Result<Self, Unreadable> {
         let (path, at) = match sighting.place {
             Place::File => (files::path_of(sighting.shard), 0),
             Place::Quarantine => (files::quarantined_path_of(sighting.shard), 0),
@@ -141,7 +141,7 @@ impl OpenShard {
 
     /// Reads `count` data blocks, starting at block `first`. Damaged or unreadable blocks are
     /// `None`.
-    pub(crate) fn blocks(&self, first: u32, count: u32) -> Vec<Option<Vec<u8>>> {
+    pub fn blocks(&self, first: u32, count: u32) -> Vec<Option<Vec<u8>>> {
         let at = self.data_at + u64::from(first) * u64::from(BLOCK);
         match self.file.read(at, (count * BLOCK) as usize) {
             Ok(data) => {
@@ -167,10 +167,10 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::codec::shard::build;
-    use crate::env::fixtures::ident;
-    use crate::server::store::Store;
-    use crate::types::{ClusterId, Codec, ShardIndex};
+    use crate::store::Store;
+    use okapifs_protocol::codec::shard::build;
+    use okapifs_protocol::types::{ClusterId, Codec, ShardIndex};
+    use okapifs_runtime::fixtures::ident;
 
     const CLUSTER: ClusterId = ClusterId(9);
 

@@ -8,7 +8,7 @@ use quick_cache::{DefaultHashBuilder, OptionsBuilder, UnitWeighter};
 /// Creates a small cache with half of its capacity reserved for new entries, because a stream uses
 /// each file several times in a row and then never again. (The default reserves 3%, which is a
 /// single entry here.)
-pub(crate) fn keep_open<K: Eq + Hash, V: Clone>(most: usize) -> Cache<K, V> {
+pub fn keep_open<K: Eq + Hash, V: Clone>(most: usize) -> Cache<K, V> {
     let mut options = OptionsBuilder::new();
     options.estimated_items_capacity(most).weight_capacity(most as u64).hot_allocation(0.5);
     let options = options.build().expect("both capacities are set");

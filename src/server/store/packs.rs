@@ -35,16 +35,18 @@ use super::group::GroupSync;
 use super::index::Record;
 use super::opened::keep_open;
 use super::{WriteFailed, segment};
-use crate::env::disk::{Access, Disk, DiskFile};
-use crate::server::metrics;
-use crate::types::limits::BLOCK;
-use crate::types::{ClusterId, scale};
+use crate::metrics;
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{ClusterId, scale};
+use okapifs_runtime::disk::{Access, Disk, DiskFile};
 
 /// The directory of pack segments.
 pub(super) const PACKS: &str = "packs";
 const SUFFIX: &str = ".pack";
 /// A segment accepts no image that would grow it beyond this size. (Tests fill several.)
-const SEGMENT_BYTES: u32 = if cfg!(test) { 512 << 10 } else { 64 << 20 };
+fn segment_bytes() -> u32 {
+    super::small_in_tests(64 << 20, 512 << 10)
+}
 /// Zeros are written in advance only for images up to this length. For longer images, writing the
 /// bytes takes more time than the zeros would save.
 const SHORT_BYTES: u32 = 32 << 10;
@@ -289,7 +291,7 @@ impl Packs {
     fn reserve(&self, length: u32) -> io::Result<(Arc<Writing>, u32)> {
         let mut state = self.state.lock();
         let current = match state.current.clone() {
-            Some(current) if state.tallies[&current.number].end + length <= SEGMENT_BYTES => {
+            Some(current) if state.tallies[&current.number].end + length <= segment_bytes() => {
                 current
             }
             full => {
@@ -368,7 +370,7 @@ impl Writing {
     /// the offset at which the zeros end. They start at `offset`, so that the image gets the last
     /// free blocks of a nearly full disk. The zeros are only an optimization.
     fn grow(&self, offset: u32, end: u32) -> u32 {
-        let zeroed = (end + end.min(AHEAD_BYTES)).min(SEGMENT_BYTES);
+        let zeroed = (end + end.min(AHEAD_BYTES)).min(segment_bytes());
         if let Err(error) = self.file.write(offset.into(), &vec![0; (zeroed - offset) as usize]) {
             log::debug!("no zeros ahead in {}: {error}", path(self.number));
         }
@@ -398,8 +400,8 @@ pub(super) fn path(number: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::sim::disk::SimDisk;
-    use crate::env::system::disk::SystemDisk;
+    use okapifs_runtime::sim::disk::SimDisk;
+    use okapifs_runtime::system::disk::SystemDisk;
 
     /// Fills the first segment with images of this length. Returns its file, and the number of
     /// appends that extended it.

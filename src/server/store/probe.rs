@@ -15,11 +15,11 @@ use std::sync::atomic::Ordering;
 use super::Store;
 use super::index::{Condition, Entry};
 use super::space::Purpose;
-use crate::codec::buffers::Buffer;
-use crate::env::disk::{Access, is_full, is_read_only, is_shortage, remove_if_present};
-use crate::env::random::{Random, SystemRandom};
-use crate::types::limits::BLOCK;
-use crate::wire::shards::ShardId;
+use okapifs_protocol::codec::buffers::Buffer;
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::disk::{Access, is_full, is_read_only, is_shortage, remove_if_present};
+use okapifs_runtime::random::{Random, SystemRandom};
 
 const TEST_FILE: &str = "probe";
 /// The minimum length of the test file. btrfs serves tiny files from its cached metadata.

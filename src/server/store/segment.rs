@@ -26,14 +26,14 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::index::Record;
-use crate::codec::shard::{BadShard, DEAD_MARK, Head, Header};
-use crate::env::disk::{DiskFile, is_damage, is_full};
-use crate::env::is_small;
-use crate::types::ClusterId;
-use crate::types::limits::BLOCK;
+use okapifs_protocol::codec::shard::{BadShard, DEAD_MARK, Head, Header};
+use okapifs_protocol::types::ClusterId;
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_runtime::disk::{DiskFile, is_damage, is_full};
+use okapifs_runtime::is_small;
 
 /// First bytes of a segment.
-pub(in crate::server) const MAGIC: [u8; 8] = *b"OKAPIPAK";
+pub(crate) const MAGIC: [u8; 8] = *b"OKAPIPAK";
 const SEAL: [u8; 8] = *b"OKAPIEND";
 const VERSION: u16 = 1;
 const CRC_AT: usize = 36;
@@ -42,31 +42,31 @@ const WINDOW: u64 = 1 << 20;
 
 /// The result of scanning a segment.
 #[derive(Default)]
-pub(in crate::server) struct Contents {
+pub(crate) struct Contents {
     /// True if the segment ends with a seal.
-    pub(in crate::server) is_sealed: bool,
+    pub(crate) is_sealed: bool,
     /// True if a part could not be read, so the segment may have more images, or a seal.
     pub(super) is_partly_unread: bool,
     /// The segment's images, in file order.
-    pub(in crate::server) images: Vec<Image>,
+    pub(crate) images: Vec<Image>,
     /// Non-zero byte ranges between the images, left by a crash or by damage.
-    pub(in crate::server) debris: Vec<Range<u64>>,
+    pub(crate) debris: Vec<Range<u64>>,
 }
 
 /// An image in a segment.
-pub(in crate::server) struct Image {
+pub(crate) struct Image {
     /// The image's offset in the segment, in bytes.
-    pub(in crate::server) offset: u64,
+    pub(crate) offset: u64,
     /// The fixed part of the image's head.
-    pub(in crate::server) header: Header,
-    pub(in crate::server) state: ImageState,
+    pub(crate) header: Header,
+    pub(crate) state: ImageState,
     /// True if this may be user data inside a small shard whose header could not be read.
     pub(super) may_be_embedded: bool,
 }
 
 /// The condition of an image in a segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::server) enum ImageState {
+pub(crate) enum ImageState {
     /// Deleted.
     Dead,
     /// The head is intact, and so is the data if it was checked.
@@ -105,7 +105,7 @@ pub(super) fn write_seal(file: &dyn DiskFile, cluster: ClusterId, number: u32) -
 }
 
 /// Returns the cluster in a segment's first block, or `None` if `block` is not a valid header.
-pub(in crate::server) fn parse_header(block: &[u8]) -> Option<ClusterId> {
+pub(crate) fn parse_header(block: &[u8]) -> Option<ClusterId> {
     let cluster = u128::from_le_bytes(block.get(16..32)?.try_into().ok()?);
     is_end_block(block, MAGIC).then_some(ClusterId(cluster))
 }
@@ -138,7 +138,7 @@ pub(super) fn is_sealed(file: &dyn DiskFile) -> io::Result<bool> {
 }
 
 /// Scans a segment. The data blocks are checked only if `deep` is true or the segment is unsealed.
-pub(in crate::server) fn scan(file: &dyn DiskFile, deep: bool) -> io::Result<Contents> {
+pub(crate) fn scan(file: &dyn DiskFile, deep: bool) -> io::Result<Contents> {
     let block = u64::from(BLOCK);
     let mut contents = Contents::default();
     match is_sealed(file) {

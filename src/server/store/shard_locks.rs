@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::wire::shards::ShardId;
+use okapifs_protocol::wire::shards::ShardId;
 
 /// The set of shards that are being changed.
 #[derive(Default)]

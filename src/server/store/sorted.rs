@@ -108,8 +108,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::env::random::Random;
-    use crate::env::sim::SeededRandom;
+    use okapifs_runtime::random::Random;
+    use okapifs_runtime::sim::SeededRandom;
 
     impl Keyed for (u64, u64) {
         type Key = u64;

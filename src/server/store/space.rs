@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::env::disk::{self, Disk, DiskFile};
-use crate::types::scale;
-use crate::wire::servers::Usage;
+use okapifs_protocol::types::scale;
+use okapifs_protocol::wire::servers::Usage;
+use okapifs_runtime::disk::{self, Disk, DiskFile};
 
 /// The server keeps one in this many bytes of the disk free.
 const RESERVE_SHARE: u64 = 100;
@@ -44,11 +44,11 @@ const USUAL_FILE_BYTES: u64 = 4 << 20;
 
 /// The configured limits on a server's space, in bytes.
 #[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct Limits {
+pub struct Limits {
     /// For all shards. With `None`, only the disk's size is a limit.
-    pub(crate) capacity: Option<u64>,
+    pub capacity: Option<u64>,
     /// For packed shards, which each start must read. A server is fast if it has this limit.
-    pub(crate) fast_packs: Option<u64>,
+    pub fast_packs: Option<u64>,
 }
 
 /// The reason for storing a shard.
@@ -164,8 +164,8 @@ impl Drop for Reservation<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::disk::Access;
-    use crate::env::sim::disk::SimDisk;
+    use okapifs_runtime::disk::Access;
+    use okapifs_runtime::sim::disk::SimDisk;
 
     #[test]
     fn servers_that_share_a_disk_do_not_give_away_the_same_room() {

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use super::*;
-use crate::codec::buffers::Buffer;
-use crate::codec::shard::build;
-use crate::codec::tests::Random;
-use crate::env::disk::Access;
-use crate::env::fixtures::ident;
-use crate::env::sim::disk::SimDisk;
-use crate::env::system::disk::SystemDisk;
-use crate::types::{Codec, ServerId, ShardIndex, StripeId};
-use crate::wire::formats::{Format, check, fingerprint};
+use okapifs_protocol::codec::buffers::Buffer;
+use okapifs_protocol::codec::shard::build;
+use okapifs_protocol::codec::tests::Random;
+use okapifs_protocol::types::{Codec, ServerId, ShardIndex, StripeId};
+use okapifs_protocol::wire::formats::{Format, check, fingerprint};
+use okapifs_runtime::disk::Access;
+use okapifs_runtime::fixtures::ident;
+use okapifs_runtime::sim::disk::SimDisk;
+use okapifs_runtime::system::disk::SystemDisk;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xc1);
 pub(super) const SMALL: usize = 30_000;
@@ -449,7 +449,7 @@ fn a_truncated_segment_reports_its_lost_shards_once() {
 fn an_image_marked_as_dead_is_refused() {
     let store = open(&SimDisk::new(1 << 30));
     let mut bytes = image(1, SMALL).to_vec();
-    bytes[..8].copy_from_slice(&crate::codec::shard::DEAD_MARK);
+    bytes[..8].copy_from_slice(&okapifs_protocol::codec::shard::DEAD_MARK);
     assert_eq!(store.put(id(1), &bytes.into()), Err(Refusal::Malformed));
 }
 

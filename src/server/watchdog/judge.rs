@@ -16,7 +16,7 @@
 
 use std::time::Duration;
 
-use crate::server::store::{Activity, DiskState};
+use crate::store::{Activity, DiskState};
 
 /// The time between two calls of [`Judge::tick`].
 pub(super) const TICK: Duration = Duration::from_secs(1);
@@ -30,10 +30,10 @@ const BUSY_FACTOR: u32 = 3;
 const GOOD_PROBES: u32 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(in crate::server) struct DiskVerdict {
-    pub(in crate::server) state: DiskState,
+pub(crate) struct DiskVerdict {
+    pub(crate) state: DiskState,
     /// A write is overdue at this moment, so clients should put their shards elsewhere.
-    pub(in crate::server) is_stalled: bool,
+    pub(crate) is_stalled: bool,
 }
 
 /// An order to probe the disk, and to pass the result to [`Judge::probed`].

@@ -18,7 +18,7 @@ pub(super) use self::judge::DiskVerdict;
 use self::judge::{Judge, TICK};
 use super::shared::Shared;
 use super::store::DiskState;
-use crate::env::task::{self, Job};
+use okapifs_runtime::task::{self, Job};
 
 /// Keeps the verdict in `shared` up to date until the future is dropped.
 pub(super) async fn watch(shared: Arc<Shared>) -> Infallible {

@@ -1,15 +1,15 @@
 //! Draws a lasting fault, and the moment at which it strikes.
 
 use super::{Lasting, Moment};
-use crate::env::random::Random;
-use crate::env::sim::net::Flaw;
-use crate::env::sim::{DiskErrors, SeededRandom};
-use crate::sim::choices::{about_half, disk_errors, pick};
-use crate::sim::cluster::Shape;
-use crate::sim::faults::{FOLLOWER, Fault, Kind, LEADER};
+use crate::choices::{about_half, disk_errors, pick};
+use crate::cluster::Shape;
+use crate::faults::{FOLLOWER, Fault, Kind, LEADER};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::net::Flaw;
+use okapifs_runtime::sim::{DiskErrors, SeededRandom};
 
 impl Lasting {
-    pub(in crate::sim) fn new(random: &SeededRandom, shape: Shape) -> Self {
+    pub(crate) fn new(random: &SeededRandom, shape: Shape) -> Self {
         match shape.monitors > 1 && random.below(3) == 0 {
             true => Self::of_monitors(random, shape),
             false => Self::of_servers(random, shape),

@@ -22,12 +22,12 @@ use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::Cluster;
 use super::faults::{Fault, Kind};
-use crate::env::sim::marks::LEADS;
-use crate::env::sim::net::Flaw;
-use crate::env::sim::{DiskErrors, world};
-use crate::monitor::namespace::query;
-use crate::tools::admin::losses::LossReport;
-use crate::types::{ServerState, StripeRecord};
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::{ServerState, StripeRecord};
+use okapifs_runtime::sim::marks::LEADS;
+use okapifs_runtime::sim::net::Flaw;
+use okapifs_runtime::sim::{DiskErrors, world};
+use okapifs_tools::admin::losses::LossReport;
 
 /// The programs store some data first.
 const WARM_UP: Duration = Duration::from_secs(8);

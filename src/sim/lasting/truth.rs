@@ -1,13 +1,13 @@
 //! Compares the cluster's reports with the state of the simulated disks and links.
 
-use crate::env::disk::Disk;
-use crate::env::sim::disk::SimDisk;
-use crate::env::sim::{DiskErrors, world};
-use crate::monitor::namespace::query;
-use crate::sim::checker::Checker;
-use crate::sim::cluster::{Cluster, Host};
-use crate::types::{ServerId, ServerState, StripeRecord};
-use crate::wire::admin::Status;
+use crate::checker::Checker;
+use crate::cluster::{Cluster, Host};
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::{ServerId, ServerState, StripeRecord};
+use okapifs_protocol::wire::admin::Status;
+use okapifs_runtime::disk::Disk;
+use okapifs_runtime::sim::disk::SimDisk;
+use okapifs_runtime::sim::{DiskErrors, world};
 
 /// A server with this much free space can take several of the largest shards.
 const ROOMY_BYTES: u64 = 64 << 20;

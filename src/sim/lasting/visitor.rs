@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::client::Fs;
-use crate::client::fs::Place;
-use crate::env::sim::process::Process;
-use crate::env::sim::run::now;
-use crate::sim::checker::Checker;
-use crate::sim::cluster::Cluster;
-use crate::sim::programs::{READ_WRITE, ROOT, content, read_path};
-use crate::types::{Errno, Ino};
-use crate::wire::mutations::XattrMode;
+use crate::checker::Checker;
+use crate::cluster::Cluster;
+use crate::programs::{READ_WRITE, ROOT, content, read_path};
+use okapifs_client::Fs;
+use okapifs_client::fs::Place;
+use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::wire::mutations::XattrMode;
+use okapifs_runtime::sim::process::Process;
+use okapifs_runtime::sim::run::now;
 
 /// The last file's shards are too large for packs.
 const FILE_BYTES: [usize; 4] = [3000, 20_000, 70_000, 1 << 20];

@@ -5,15 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::FileKind;
-use crate::wire::mutations::RenameMode;
+use okapifs_protocol::types::FileKind;
+use okapifs_protocol::wire::mutations::RenameMode;
 
 /// Stands for a name, or for the value of an extended attribute. An inode is known by the number of
 /// its first name.
-pub(in crate::sim) type Number = u64;
+pub(crate) type Number = u64;
 
 #[derive(Clone, Copy, Debug)]
-pub(in crate::sim) enum Change {
+pub(crate) enum Change {
     Write(Number),
     /// Writes a file without a name, and then links it.
     Publish(Number),
@@ -34,19 +34,19 @@ pub(in crate::sim) enum Change {
     Label(Option<Number>),
 }
 
-pub(in crate::sim) type Entries = BTreeMap<Number, (FileKind, Number)>;
+pub(crate) type Entries = BTreeMap<Number, (FileKind, Number)>;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::sim) struct Directory {
-    pub(in crate::sim) entries: Entries,
-    pub(in crate::sim) mode: u16,
-    pub(in crate::sim) label: Option<Number>,
+pub(crate) struct Directory {
+    pub(crate) entries: Entries,
+    pub(crate) mode: u16,
+    pub(crate) label: Option<Number>,
 }
 
 impl Directory {
-    pub(in crate::sim) const NEW: Self = Self { entries: Entries::new(), mode: 0o777, label: None };
+    pub(crate) const NEW: Self = Self { entries: Entries::new(), mode: 0o777, label: None };
 
-    pub(in crate::sim) fn after(mut self, change: Change) -> Self {
+    pub(crate) fn after(mut self, change: Change) -> Self {
         let entries = &mut self.entries;
         match change {
             Change::Write(name) | Change::Publish(name) => {
@@ -68,7 +68,7 @@ impl Directory {
         self
     }
 
-    pub(in crate::sim) fn has_file(&self, file: Number) -> bool {
+    pub(crate) fn has_file(&self, file: Number) -> bool {
         self.entries.values().any(|entry| *entry == (FileKind::Regular, file))
     }
 }

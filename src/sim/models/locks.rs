@@ -12,27 +12,27 @@
 use std::ops::Range;
 
 use super::Fates;
-use crate::sim::history::{Fate, Owner, Span, Tick};
+use crate::history::{Fate, Owner, Span, Tick};
 
 /// The number of bytes that can be locked, in all files together.
-pub(in crate::sim) const BYTES: usize = 8;
+pub(crate) const BYTES: usize = 8;
 
-pub(in crate::sim) type Held = [Strength; BYTES];
-pub(in crate::sim) const NOTHING: Held = [Strength::Unlocked; BYTES];
+pub(crate) type Held = [Strength; BYTES];
+pub(crate) const NOTHING: Held = [Strength::Unlocked; BYTES];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(in crate::sim) enum Strength {
+pub(crate) enum Strength {
     Unlocked,
     Shared,
     Exclusive,
 }
 
 /// The locks of one process over time, and the answers that it has got about other locks.
-pub(in crate::sim) struct Timeline {
+pub(crate) struct Timeline {
     /// The latest session in which the process is known to have had all its locks.
-    pub(in crate::sim) owner: Owner,
+    pub(crate) owner: Owner,
     phases: Vec<Phase>,
-    pub(in crate::sim) probes: Vec<Probe>,
+    pub(crate) probes: Vec<Probe>,
 }
 
 struct Phase {
@@ -43,11 +43,11 @@ struct Phase {
 }
 
 /// A refused lock, or the answer to F_GETLK.
-pub(in crate::sim) struct Probe {
-    pub(in crate::sim) span: Span,
-    pub(in crate::sim) bytes: Range<usize>,
-    pub(in crate::sim) strength: Strength,
-    pub(in crate::sim) is_taken: bool,
+pub(crate) struct Probe {
+    pub(crate) span: Span,
+    pub(crate) bytes: Range<usize>,
+    pub(crate) strength: Strength,
+    pub(crate) is_taken: bool,
 }
 
 impl Strength {
@@ -57,25 +57,25 @@ impl Strength {
 }
 
 impl Timeline {
-    pub(in crate::sim) fn new(owner: Owner) -> Self {
+    pub(crate) fn new(owner: Owner) -> Self {
         let phases = vec![Phase { ticks: 0..Tick::MAX, owner, least: NOTHING, most: NOTHING }];
         Self { owner, phases, probes: Vec::new() }
     }
 
     /// Records the bounds of the process's locks from this tick on.
-    pub(in crate::sim) fn holds(&mut self, from: Tick, least: Held, most: Held) {
+    pub(crate) fn holds(&mut self, from: Tick, least: Held, most: Held) {
         self.phases.last_mut().expect("it begins with one").ticks.end = from;
         self.phases.push(Phase { ticks: from..Tick::MAX, owner: self.owner, least, most });
     }
 
     /// Records that the process has kept its locks in a new session. It has no call in progress.
-    pub(in crate::sim) fn survives(&mut self, at: Tick, owner: Owner) {
+    pub(crate) fn survives(&mut self, at: Tick, owner: Owner) {
         self.owner = owner;
         self.holds(at, self.most(), self.most());
     }
 
     /// Returns the locks that the process may hold now.
-    pub(in crate::sim) fn most(&self) -> Held {
+    pub(crate) fn most(&self) -> Held {
         self.phases.last().expect("it begins with one").most
     }
 
@@ -87,7 +87,7 @@ impl Timeline {
 }
 
 /// Returns a broken rule and its tick. Two mounts cannot even share the `guarded` byte.
-pub(in crate::sim) fn violation(
+pub(crate) fn violation(
     timelines: &[Timeline],
     guarded: Option<usize>,
     fates: Fates<'_>,
@@ -134,7 +134,7 @@ pub(in crate::sim) fn violation(
 mod tests {
     use super::Strength::{Exclusive, Shared};
     use super::*;
-    use crate::sim::models::span;
+    use crate::models::span;
 
     fn holder(pid: i32, strength: Strength, ticks: Range<Tick>) -> Timeline {
         let mut timeline = Timeline::new(span(pid, 1, 0, 0).by);

@@ -124,6 +124,6 @@ impl<M: Model> States<M> {
 /// Builds histories for the tests of the models.
 #[cfg(test)]
 pub(super) fn span(pid: i32, session: u64, began: Tick, ended: Tick) -> Span {
-    let by = Owner { pid, session: crate::types::SessionId(session) };
+    let by = Owner { pid, session: okapifs_protocol::types::SessionId(session) };
     Span { began, ended, first: by, by, follows_loss: false }
 }

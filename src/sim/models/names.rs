@@ -15,17 +15,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hash;
 
 use super::{Fates, Model};
-use crate::sim::history::{Fate, Owner, Span};
-use crate::types::Errno;
+use crate::history::{Fate, Owner, Span};
+use okapifs_protocol::types::Errno;
 
 /// The number of a file or directory. The program gives it to each inode as its user ID.
-pub(in crate::sim) type Tag = u32;
-pub(in crate::sim) const TOP: Tag = 0;
+pub(crate) type Tag = u32;
+pub(crate) const TOP: Tag = 0;
 /// A directory, and a name in it.
-pub(in crate::sim) type Name = (Tag, char);
+pub(crate) type Name = (Tag, char);
 
 #[derive(Clone, Copy, Debug)]
-pub(in crate::sim) enum Change {
+pub(crate) enum Change {
     Make(Name, Tag),
     Remove(Name),
     /// `leaves` is the whiteout that takes the old name.
@@ -39,7 +39,7 @@ pub(in crate::sim) enum Change {
 
 /// An answer of `None` is unknown. [`Errno::NotFound`] also stands for a removed directory.
 #[derive(Clone, Debug)]
-pub(in crate::sim) enum Call {
+pub(crate) enum Call {
     Change(Change, Option<Result<(), Errno>>),
     Lookup(Name, Option<Tag>),
     /// A removed directory is empty.
@@ -51,7 +51,7 @@ pub(in crate::sim) enum Call {
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(in crate::sim) struct Names {
+pub(crate) struct Names {
     /// The entries that every mount sees, including the unsaved changes.
     entries: BTreeMap<Name, Tag>,
     unsaved: Vec<Effect>,
@@ -322,7 +322,7 @@ impl Model for Names {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::models::{span, unexplained};
+    use crate::models::{span, unexplained};
 
     const JOB: Name = (TOP, 'a');
 

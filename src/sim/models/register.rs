@@ -20,14 +20,14 @@ use std::hash::Hash;
 use std::ops::RangeInclusive;
 
 use super::{Fates, Model};
-use crate::client::fs::Handle;
-use crate::sim::history::{Fate, Owner, Span};
+use crate::history::{Fate, Owner, Span};
+use okapifs_client::fs::Handle;
 
 /// How many of the latest writes keep their exact values.
 const EXACT_WRITES: usize = 4;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::sim) enum Call {
+pub(crate) enum Call {
     Write(u64),
     /// Raises the value to at least this, as a write does with the size.
     Extend(u64),
@@ -62,7 +62,7 @@ pub(in crate::sim) enum Call {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::sim) struct Register {
+pub(crate) struct Register {
     /// The saved value, and then the later writes.
     writes: Vec<Write>,
     /// The values of the failing writes that are in progress.
@@ -97,7 +97,7 @@ enum Standing {
 }
 
 impl Register {
-    pub(in crate::sim) fn new(value: u64) -> Self {
+    pub(crate) fn new(value: u64) -> Self {
         let saved = Write {
             least: value,
             most: value,
@@ -362,7 +362,7 @@ impl Write {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::models::{span, unexplained};
+    use crate::models::{span, unexplained};
 
     const LOCK: Call = Call::Lock { handle: Handle(1), is_granted: true };
 

@@ -17,18 +17,18 @@ use tokio::join;
 use tokio::time::sleep;
 
 use super::{Content, READ_WRITE, ROOT, TRANSFER_MAX, content, must_be_parked, read_path, stored};
-use crate::client::Fs;
-use crate::client::fs::{Place, SetAttr};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::sim::checker::Checker;
-use crate::sim::choices::pick;
-use crate::sim::cluster::Mount;
-use crate::sim::crash::Thread;
-use crate::sim::history::{Fate, History, Span};
-use crate::types::limits::BLOCK;
-use crate::types::{Errno, Ino};
-use crate::wire::mutations::RenameMode;
+use crate::checker::Checker;
+use crate::choices::pick;
+use crate::cluster::Mount;
+use crate::crash::Thread;
+use crate::history::{Fate, History, Span};
+use okapifs_client::Fs;
+use okapifs_client::fs::{Place, SetAttr};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::wire::mutations::RenameMode;
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
 
 const SIZES: [u64; 4] = [100, 10_000, 100_000, 400_000];
 /// A removed file stays open for up to this long, so that a fault can meet an orphan.
@@ -39,7 +39,7 @@ const BEFORE_COMMIT: Duration = Duration::from_secs(1);
 const COMMIT_MS: u64 = 30;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(in crate::sim) enum Step {
+pub(crate) enum Step {
     Store,
     StoreAndSync,
     Verify,
@@ -68,7 +68,7 @@ pub(super) const OPTIONAL: &[Step] = &[
     Step::Install,
 ];
 
-pub(in crate::sim) struct Archive<'a> {
+pub(crate) struct Archive<'a> {
     pub(super) history: History<'a>,
     random: SeededRandom,
     steps: &'a [Step],

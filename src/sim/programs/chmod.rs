@@ -23,22 +23,22 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::{ROOT, new_inode, prepared, resolve, set_default_acl, stored};
-use crate::client::Fs;
-use crate::client::fs::{Caller, NewInode, Prepare, Requester, SetAttr};
-use crate::client::journal::requests::without_receipts;
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::monitor::namespace::{grants, query};
-use crate::sim::checker::Checker;
-use crate::sim::choices::pick;
-use crate::sim::cluster::Mount;
-use crate::sim::history::{Fate, History, Owner, Span};
-use crate::sim::mount_setup::MAPPED;
-use crate::sim::setup::VolumeSetup;
-use crate::types::acl::{ACCESS_ACL, Acl};
-use crate::types::{Attr, Errno, FileKind, Ino, VolumeId};
-use crate::wire::admin::{Request, Response};
-use crate::wire::mutations::RenameMode;
+use crate::checker::Checker;
+use crate::choices::pick;
+use crate::cluster::Mount;
+use crate::history::{Fate, History, Owner, Span};
+use crate::mount_setup::MAPPED;
+use crate::setup::VolumeSetup;
+use okapifs_client::Fs;
+use okapifs_client::fs::{Caller, NewInode, Prepare, Requester, SetAttr};
+use okapifs_client::journal::requests::without_receipts;
+use okapifs_monitor::namespace::{grants, query};
+use okapifs_protocol::types::acl::{ACCESS_ACL, Acl};
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, VolumeId};
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::mutations::RenameMode;
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
 
 const FILES: usize = 4;
 const FIRST_MODE: u16 = 0o777;
@@ -53,7 +53,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 pub(super) const TIGHT_QUOTA: u64 = 80;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(in crate::sim) enum Step {
+pub(crate) enum Step {
     /// A burst during which a mount reads modes and ACLs.
     Observe,
     /// Like `Observe`, but that mount first removes a second name of one file.
@@ -73,7 +73,7 @@ pub(in crate::sim) enum Step {
 pub(super) const ALWAYS: &[Step] = &[Step::Observe, Step::Cross, Step::Outside, Step::Chown];
 pub(super) const OPTIONAL: &[Step] = &[Step::Unlink, Step::Snapshot, Step::Remove];
 
-pub(in crate::sim) struct Chmod<'a> {
+pub(crate) struct Chmod<'a> {
     pub(super) history: History<'a>,
     random: SeededRandom,
     steps: &'a [Step],

@@ -15,22 +15,22 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{Content, READ_WRITE, ROOT, TRANSFER_MAX, content, prepared, read_path, resolve};
-use crate::client::Fs;
-use crate::client::fs::{Allocate, Handle, Lock, Place, SetAttr};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::sim::checker::Checker;
-use crate::sim::choices::pick;
-use crate::sim::cluster::Mount;
-use crate::sim::crash::Thread;
-use crate::sim::history::{Fate, History, Span};
-use crate::sim::models::register::{Call, Register};
-use crate::sim::models::unexplained;
-use crate::types::gates::{READ, User};
-use crate::types::limits::BLOCK;
-use crate::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange, SessionId};
-use crate::wire::admin::{Request, Response};
-use crate::wire::mirrors::{self, TEMPORARY};
+use crate::checker::Checker;
+use crate::choices::pick;
+use crate::cluster::Mount;
+use crate::crash::Thread;
+use crate::history::{Fate, History, Span};
+use crate::models::register::{Call, Register};
+use crate::models::unexplained;
+use okapifs_client::Fs;
+use okapifs_client::fs::{Allocate, Handle, Lock, Place, SetAttr};
+use okapifs_protocol::types::gates::{READ, User};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange, SessionId};
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::mirrors::{self, TEMPORARY};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
 
 const CELLS: usize = 12;
 /// The size and the mode follow the cells in the list of registers.
@@ -44,7 +44,7 @@ const NAME: &str = "file";
 const WRITER: &str = "mount-1";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(in crate::sim) enum Step {
+pub(crate) enum Step {
     Write,
     Read,
     Stat,
@@ -75,7 +75,7 @@ pub(super) const OPTIONAL: &[Step] = &[
     Step::OpenOld,
 ];
 
-pub(in crate::sim) struct File<'a> {
+pub(crate) struct File<'a> {
     pub(super) history: History<'a>,
     random: SeededRandom,
     steps: &'a [Step],
@@ -656,7 +656,7 @@ fn is_torn((span, call): &(Span, Call), calls: &[(Span, Call)]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::models::span;
+    use crate::models::span;
 
     #[test]
     fn a_snapshot_may_be_ahead_of_a_mount_only_while_the_change_is_in_progress() {

@@ -1,7 +1,7 @@
 //! A program whose processes take, test and wait for the locks on two files.
 //!
 //! A conflict prevents lock delegations for a minute, so each round has new files. Each process
-//! begins with the calls that earn a delegation. The [model](crate::sim::models::locks) judges the
+//! begins with the calls that earn a delegation. The [model](crate::models::locks) judges the
 //! answers. In addition, a process must learn of a lost lock, no lock may outlive its process, and
 //! a lock call must save the names that were created before it.
 
@@ -14,19 +14,21 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::{READ_WRITE, ROOT, new_inode, stored};
-use crate::client::fs::{Handle, Lock};
-use crate::client::{Fs, WalFile};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::monitor::namespace::locks;
-use crate::sim::checker::Checker;
-use crate::sim::choices::pick;
-use crate::sim::cluster::Mount;
-use crate::sim::crash::Thread;
-use crate::sim::history::{Fate, History, Span};
-use crate::sim::models::locks::Strength::{self, Exclusive, Shared, Unlocked};
-use crate::sim::models::locks::{BYTES, Held, NOTHING, Probe, Timeline, violation};
-use crate::types::{Errno, FileKind, Ino, LockKind, LockMode, LockOwner, LockRange, SessionId};
+use crate::checker::Checker;
+use crate::choices::pick;
+use crate::cluster::Mount;
+use crate::crash::Thread;
+use crate::history::{Fate, History, Span};
+use crate::models::locks::Strength::{self, Exclusive, Shared, Unlocked};
+use crate::models::locks::{BYTES, Held, NOTHING, Probe, Timeline, violation};
+use okapifs_client::fs::{Handle, Lock};
+use okapifs_client::{Fs, WalFile};
+use okapifs_monitor::namespace::locks;
+use okapifs_protocol::types::{
+    Errno, FileKind, Ino, LockKind, LockMode, LockOwner, LockRange, SessionId,
+};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
 
 const PER_FILE: usize = BYTES / 2;
 /// The offset of the first byte that is locked in each file. The WAL guard covers it.
@@ -48,7 +50,7 @@ enum Style {
     Wal,
 }
 
-pub(in crate::sim) struct Locks<'a> {
+pub(crate) struct Locks<'a> {
     pub(super) history: History<'a>,
     random: SeededRandom,
     dir: Ino,

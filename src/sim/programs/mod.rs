@@ -25,16 +25,16 @@ use super::choices::{about_half, pick};
 use super::cluster::{Cluster, Mount};
 use super::history::History;
 use super::setup::VolumeSetup;
-use crate::client::Fs;
-use crate::client::fs::{Caller, NewInode, OpenMode};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::env::sim::marks::{CHMOD_BURST, LOCK_DELEGATION};
-use crate::monitor::namespace::query;
-use crate::types::acl::DEFAULT_ACL;
-use crate::types::{Attr, Errno, FileKind, Ino};
-use crate::wire::mutations::XattrMode;
-use crate::wire::queries::{Answer, Query};
+use okapifs_client::Fs;
+use okapifs_client::fs::{Caller, NewInode, OpenMode};
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::acl::DEFAULT_ACL;
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
+use okapifs_protocol::wire::mutations::XattrMode;
+use okapifs_protocol::wire::queries::{Answer, Query};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
+use okapifs_runtime::sim::marks::{CHMOD_BURST, LOCK_DELEGATION};
 
 pub(super) const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 pub(super) const READ_WRITE: OpenMode =

@@ -11,19 +11,19 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{READ_WRITE, ROOT, new_inode};
-use crate::client::Fs;
-use crate::client::fs::{Caller, Handle};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::sim::checker::Checker;
-use crate::sim::choices::pick;
-use crate::sim::cluster::Mount;
-use crate::sim::crash::Thread;
-use crate::sim::history::{History, Span};
-use crate::sim::models::names::{Call, Change, Name, Names, TOP, Tag};
-use crate::sim::models::unexplained;
-use crate::types::{Errno, FileKind, Ino};
-use crate::wire::mutations::RenameMode;
+use crate::checker::Checker;
+use crate::choices::pick;
+use crate::cluster::Mount;
+use crate::crash::Thread;
+use crate::history::{History, Span};
+use crate::models::names::{Call, Change, Name, Names, TOP, Tag};
+use crate::models::unexplained;
+use okapifs_client::Fs;
+use okapifs_client::fs::{Caller, Handle};
+use okapifs_protocol::types::{Errno, FileKind, Ino};
+use okapifs_protocol::wire::mutations::RenameMode;
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
 
 const FILES: [char; 3] = ['a', 'b', 'c'];
 const DIRS: [char; 2] = ['x', 'y'];
@@ -34,7 +34,7 @@ const UNSAVED_MAX: u32 = 8;
 const GONE: [Errno; 2] = [Errno::NotFound, Errno::Stale];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(in crate::sim) enum Step {
+pub(crate) enum Step {
     Create,
     Unlink,
     Lookup,
@@ -56,7 +56,7 @@ pub(super) const ALWAYS: &[Step] =
 pub(super) const OPTIONAL: &[Step] =
     &[Step::List, Step::Rename, Step::Move, Step::Claim, Step::SyncDirectory];
 
-pub(in crate::sim) struct Tree<'a> {
+pub(crate) struct Tree<'a> {
     pub(super) history: History<'a>,
     random: SeededRandom,
     steps: &'a [Step],

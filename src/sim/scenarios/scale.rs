@@ -11,17 +11,17 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::client::Fs;
-use crate::client::fs::Place;
-use crate::env::sim::marks::LEADS;
-use crate::env::sim::process::Work;
-use crate::env::sim::world;
-use crate::monitor::namespace::query;
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::programs::{READ_WRITE, ROOT, new_inode};
-use crate::sim::run::scenario;
-use crate::types::{Errno, FileKind, Ino};
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::programs::{READ_WRITE, ROOT, new_inode};
+use crate::run::scenario;
+use okapifs_client::Fs;
+use okapifs_client::fs::Place;
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::{Errno, FileKind, Ino};
+use okapifs_runtime::sim::marks::LEADS;
+use okapifs_runtime::sim::process::Work;
+use okapifs_runtime::sim::world;
 
 const PHASE: Duration = Duration::from_secs(10);
 const FILES_PER_MOUNT: u32 = 10;

@@ -2,14 +2,14 @@
 
 use super::passing::Passing;
 use super::{Ending, SmallDisks};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::sim::choices::{about_half, pick};
-use crate::sim::cluster::Shape;
-use crate::sim::faults::{Fault, Kind};
+use crate::choices::{about_half, pick};
+use crate::cluster::Shape;
+use crate::faults::{Fault, Kind};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
 
 impl SmallDisks {
-    pub(in crate::sim) fn new(random: &SeededRandom, shape: Shape) -> Self {
+    pub(crate) fn new(random: &SeededRandom, shape: Shape) -> Self {
         // There is a large disk for each copy, so that an empty cluster is far from any threshold.
         let copies = usize::from(shape.parity) + 1;
         let size = |index| if index < copies { 8 + random.below(5) } else { 4 + random.below(5) };

@@ -8,12 +8,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::truth;
-use crate::env::sim::marks::{ASKS_FOR_SPACE, GIVES_WAY, PLACED};
-use crate::env::sim::world;
-use crate::sim::checker::Checker;
-use crate::sim::cluster::Cluster;
-use crate::types::scale;
-use crate::types::space::severe_bytes;
+use crate::checker::Checker;
+use crate::cluster::Cluster;
+use okapifs_protocol::types::scale;
+use okapifs_protocol::types::space::severe_bytes;
+use okapifs_runtime::sim::marks::{ASKS_FOR_SPACE, GIVES_WAY, PLACED};
+use okapifs_runtime::sim::world;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The leader may act on a state or a request that is this old.
@@ -24,7 +24,7 @@ const GROWTH_WINDOW: Duration = Duration::from_secs(5 * 60);
 const LASTING: Duration = Duration::from_secs(60 * 60);
 
 /// Judges each drop, until the future is cancelled.
-pub(in crate::sim) async fn watch(cluster: &Cluster) -> ! {
+pub(crate) async fn watch(cluster: &Cluster) -> ! {
     let (mut judged, mut last_ample) = (0, Instant::now());
     let (mut last_short, mut last_real) = (None, None);
     let is_recent = |time: Option<Instant>| time.is_some_and(|time| time.elapsed() <= DELAY_MAX);

@@ -10,16 +10,16 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::truth;
-use crate::client::Fs;
-use crate::client::fs::Place;
-use crate::env::sim::SeededRandom;
-use crate::sim::checker::Checker;
-use crate::sim::choices::pick;
-use crate::sim::cluster::Cluster;
-use crate::sim::programs::{READ_WRITE, ROOT, content, read_path};
-use crate::types::limits::{BLOCK, SNAPDIR, STRIPE_BYTES_MAX};
-use crate::types::space::severe_bytes;
-use crate::types::{Errno, Ino, scale};
+use crate::checker::Checker;
+use crate::choices::pick;
+use crate::cluster::Cluster;
+use crate::programs::{READ_WRITE, ROOT, content, read_path};
+use okapifs_client::Fs;
+use okapifs_client::fs::Place;
+use okapifs_protocol::types::limits::{BLOCK, SNAPDIR, STRIPE_BYTES_MAX};
+use okapifs_protocol::types::space::severe_bytes;
+use okapifs_protocol::types::{Errno, Ino, scale};
+use okapifs_runtime::sim::SeededRandom;
 
 const WRITE_BYTES: usize = 32 << 10;
 /// Longer than a reboot and a wait for space together.

@@ -6,12 +6,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::drops;
 use super::files::Files;
-use crate::env::sim::world;
-use crate::sim::checker::Checker;
-use crate::sim::cluster::Cluster;
-use crate::types::Ino;
-use crate::wire::admin::Request;
-use crate::wire::mirrors::{self, TEMPORARY};
+use crate::checker::Checker;
+use crate::cluster::Cluster;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::admin::Request;
+use okapifs_protocol::wire::mirrors::{self, TEMPORARY};
+use okapifs_runtime::sim::world;
 
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(30);
 const FILES_READ: usize = 8;

@@ -3,7 +3,7 @@
 //! The cluster first gets some history. It then meets [`passing`] shortages while it has enough
 //! space, and finally a real problem, for which there must be [`ways_out`]. The checks take the
 //! [`truth`] from the simulated disks. Thresholds and long waits shrink with the disks
-//! ([`crate::types::scale`]).
+//! ([`okapifs_protocol::types::scale`]).
 
 mod draw;
 pub(super) mod drops;
@@ -22,10 +22,10 @@ use self::files::Files;
 use self::passing::Passing;
 use super::checker::Checker;
 use super::cluster::Cluster;
-use crate::monitor::namespace::query;
-use crate::types::space::severe_bytes;
-use crate::types::{Ino, VolumeId};
-use crate::wire::admin::Request;
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::space::severe_bytes;
+use okapifs_protocol::types::{Ino, VolumeId};
+use okapifs_protocol::wire::admin::Request;
 
 /// A file that has existed for this long is in an automatic snapshot.
 const VERSION_TIME: Duration = Duration::from_secs(11);

@@ -8,10 +8,10 @@ use tokio::time::sleep;
 
 use super::files::Files;
 use super::{drops, mirror, truth};
-use crate::sim::checker::Checker;
-use crate::sim::cluster::Cluster;
-use crate::sim::faults::{Fault, Kind};
-use crate::types::space::severe_bytes;
+use crate::checker::Checker;
+use crate::cluster::Cluster;
+use crate::faults::{Fault, Kind};
+use okapifs_protocol::types::space::severe_bytes;
 
 /// The time for the servers to return and to report.
 const AFTERMATH: Duration = Duration::from_secs(8);

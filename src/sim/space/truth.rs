@@ -1,10 +1,10 @@
 //! Computes the free space from the simulated disks, without asking any server or monitor.
 
-use crate::env::sim::disk::SimDisk;
-use crate::monitor::namespace::query;
-use crate::sim::cluster::Cluster;
-use crate::types::space::raw_room;
-use crate::wire::servers::Usage;
+use crate::cluster::Cluster;
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::space::raw_room;
+use okapifs_protocol::wire::servers::Usage;
+use okapifs_runtime::sim::disk::SimDisk;
 
 pub(super) fn disk(cluster: &Cluster, server: &str) -> SimDisk {
     cluster.host(server).machine.disk(&cluster.dir.of(server))

@@ -7,16 +7,16 @@ use tokio::time::{Instant, sleep};
 
 use super::files::Files;
 use super::truth;
-use crate::env::random::Random;
-use crate::monitor::namespace::query;
-use crate::sim::checker::Checker;
-use crate::sim::checks::eventually;
-use crate::sim::cluster::Cluster;
-use crate::sim::faults::{Fault, Kind};
-use crate::tools::admin::check::lost;
-use crate::tools::admin::payload;
-use crate::types::{Health, ShardPlace, StripeId, StripeRecord};
-use crate::wire::admin::{Request, Response};
+use crate::checker::Checker;
+use crate::checks::eventually;
+use crate::cluster::Cluster;
+use crate::faults::{Fault, Kind};
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::{Health, ShardPlace, StripeId, StripeRecord};
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_runtime::random::Random;
+use okapifs_tools::admin::check::lost;
+use okapifs_tools::admin::payload;
 
 const FREEING_TIME_MAX: Duration = Duration::from_secs(120);
 /// This many stripes do not fit into the space that a full cluster has left.

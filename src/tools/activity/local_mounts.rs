@@ -1,4 +1,4 @@
-//! Asks this machine's mounts over [their sockets](crate::node::mount::names), with time limits.
+//! Asks this machine's mounts over [their sockets](okapifs_mount::names), with time limits.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,9 +7,9 @@ use futures::future::join_all;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-use crate::host::config::find::{self, Cluster};
-use crate::node::mount::names::{Answer, Identity, Question, Socket};
-use crate::wire::activity::Locations;
+use okapifs_config::find::{self, Cluster};
+use okapifs_mount::names::{Answer, Identity, Question, Socket};
+use okapifs_protocol::wire::activity::Locations;
 
 /// A mount answers this from memory. The leader then waits for a silent one for another second.
 const IDENTITY_TIMEOUT: Duration = Duration::from_millis(400);

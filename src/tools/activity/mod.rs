@@ -6,23 +6,23 @@
 
 mod local_mounts;
 mod resolve;
-pub(crate) mod top;
-pub(crate) mod who;
+pub mod top;
+pub mod who;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use serde_json::{Value, json};
 
-use crate::host::text::path::{self, quoted};
-use crate::tools::admin::{Admin, payload};
-use crate::types::Ino;
-use crate::wire::activity::{Locations, Request, Response};
-use crate::wire::admin;
-use crate::wire::metadata::Refusal;
-use crate::wire::path::joined;
+use crate::admin::{Admin, payload};
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::activity::{Locations, Request, Response};
+use okapifs_protocol::wire::admin;
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::path::joined;
+use okapifs_text::path::{self, quoted};
 
-pub(crate) async fn ask(admin: &Admin, request: Request) -> anyhow::Result<Response> {
+pub async fn ask(admin: &Admin, request: Request) -> anyhow::Result<Response> {
     match admin.ask(&admin::Request::Activity(request)).await {
         Err(error) if error.downcast_ref() == Some(&Refusal::Forbidden) => Err(anyhow!(
             "only an administrator may see other machines' programs: run this on a machine whose client has --admin (see `okapifs client list`)"

@@ -8,15 +8,15 @@ use anyhow::{Context, bail, ensure};
 
 use super::ask;
 use super::local_mounts::LocalMounts;
-use crate::fuse::{self, MountEntry};
-use crate::host::text::path::quoted;
-use crate::host::text::print;
-use crate::node::mount::names::{Answer, Question};
-use crate::node::mount::options::Source;
-use crate::tools::admin::{Admin, payload};
-use crate::types::limits::NAME_MAX;
-use crate::types::{Ino, VolumeId};
-use crate::wire::activity::{Entry, Request, Response};
+use crate::admin::{Admin, payload};
+use okapifs_fuse::{self as fuse, MountEntry};
+use okapifs_mount::names::{Answer, Question};
+use okapifs_mount::options::Source;
+use okapifs_protocol::types::limits::NAME_MAX;
+use okapifs_protocol::types::{Ino, VolumeId};
+use okapifs_protocol::wire::activity::{Entry, Request, Response};
+use okapifs_text::path::quoted;
+use okapifs_text::print;
 
 /// The kernel's limit on the symbolic links in one path.
 const LINKS_MAX: usize = 40;

@@ -5,17 +5,19 @@ use serde_json::{Value, json};
 
 use super::local_mounts::LocalMounts;
 use super::{File, ask, cells, name};
-use crate::host::text::print;
-use crate::tools::admin::{Admin, unexpected};
-use crate::wire::activity::{Grouping, LoadRow, Locations, Program, Request, Response, Source};
+use crate::admin::{Admin, unexpected};
+use okapifs_protocol::wire::activity::{
+    Grouping, LoadRow, Locations, Program, Request, Response, Source,
+};
+use okapifs_text::print;
 
-pub(crate) struct Top {
+pub struct Top {
     by: Grouping,
     rows: Vec<LoadRow>,
     locations: Locations,
 }
 
-pub(crate) fn grouping(text: &str) -> anyhow::Result<Grouping> {
+pub fn grouping(text: &str) -> anyhow::Result<Grouping> {
     Ok(match text {
         "program" => Grouping::Program,
         "user" => Grouping::User,
@@ -27,7 +29,7 @@ pub(crate) fn grouping(text: &str) -> anyhow::Result<Grouping> {
 
 impl Top {
     /// The first call makes the mounts count, and their first reports arrive a second later.
-    pub(crate) async fn of(admin: &Admin, by: Grouping) -> anyhow::Result<Self> {
+    pub async fn of(admin: &Admin, by: Grouping) -> anyhow::Result<Self> {
         let Response::Top(rows, mut locations) = ask(admin, Request::Top(by)).await? else {
             return Err(unexpected());
         };
@@ -36,7 +38,7 @@ impl Top {
     }
 
     /// Returns a heading and the rows.
-    pub(crate) fn table(&self) -> Vec<Vec<String>> {
+    pub fn table(&self) -> Vec<Vec<String>> {
         let (first, last): (&[&str], &[&str]) = match self.by {
             Grouping::Program => (&["MACHINE", "USER", "PROGRAM"], &["LAST FILE"]),
             Grouping::User => (&["USER"], &["LAST FILE"]),
@@ -74,7 +76,7 @@ impl Top {
         }
     }
 
-    pub(crate) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         let rows = self.rows.iter().map(|LoadRow { source, file, load }| {
             let mut object = match source {
                 Source::Program { machine, program: Program { name, uid, pid, processes } } => {

@@ -10,21 +10,21 @@ use serde_json::{Value, json};
 use super::local_mounts::LocalMounts;
 use super::resolve::{Found, Resolver};
 use super::{File, ask, cells, name};
-use crate::host::text::path::quoted;
-use crate::host::text::print;
-use crate::tools::admin::{Admin, payload};
-use crate::types::{Ino, LockMode, LockRange, SessionId};
-use crate::wire::activity::{
+use crate::admin::{Admin, payload};
+use okapifs_protocol::types::{Ino, LockMode, LockRange, SessionId};
+use okapifs_protocol::wire::activity::{
     Call, Location, Mount, Process, ProcessState, Request, Response, Scope, Use, UseKind, WhoPage,
 };
-use crate::wire::admin::counted;
+use okapifs_protocol::wire::admin::counted;
+use okapifs_text::path::quoted;
+use okapifs_text::print;
 
 /// All pages of an answer.
-pub(crate) struct Who(WhoPage);
+pub struct Who(WhoPage);
 
 impl Who {
     /// Asks about one file, one tree, or all files.
-    pub(crate) async fn of(admin: &Admin, file: Option<&Path>) -> anyhow::Result<Self> {
+    pub async fn of(admin: &Admin, file: Option<&Path>) -> anyhow::Result<Self> {
         let mounts = &LocalMounts::new(admin.cluster());
         let mut who = match file {
             Some(file) => Self::of_file(Resolver { admin, mounts }, file).await?,
@@ -89,7 +89,7 @@ impl Who {
         self
     }
 
-    pub(crate) async fn ask(admin: &Admin, scope: Scope) -> anyhow::Result<Self> {
+    pub async fn ask(admin: &Admin, scope: Scope) -> anyhow::Result<Self> {
         let mut all = *payload!(ask(admin, Request::Who(scope)).await?, Response::Who)?;
         while let Some(first) = all.next {
             let page =
@@ -135,7 +135,7 @@ impl Who {
     }
 
     /// Returns a heading and the rows.
-    pub(crate) fn table(&self) -> Vec<Vec<String>> {
+    pub fn table(&self) -> Vec<Vec<String>> {
         let rows = self.rows().into_iter().map(|(mount, row)| {
             let program = row.process.as_ref().map(program).unwrap_or_default();
             vec![
@@ -149,7 +149,7 @@ impl Who {
     }
 
     /// Returns a sentence for each mount whose rows may be incomplete.
-    pub(crate) fn notes(&self) -> Vec<String> {
+    pub fn notes(&self) -> Vec<String> {
         let note = |Mount { machine, seconds_left, usage }: &Mount| match usage {
             None => Some(format!(
                 "a mount of {} does not answer; unless it returns, its session and its locks end in {seconds_left} s",
@@ -168,7 +168,7 @@ impl Who {
         self.0.mounts.values().filter_map(note).collect()
     }
 
-    pub(crate) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         let rows = self.rows().into_iter().map(|(mount, row)| {
             let mut object = details(row.kind);
             object["machine"] = json!(mount.machine);

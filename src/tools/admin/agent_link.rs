@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 
-use crate::crypto::{Credentials, Role};
-use crate::env::system::renewal::Renewal;
-use crate::env::system::rpc::Connection;
-use crate::host::config::find;
-use crate::host::config::node_dir::{AGENT, NodeDir};
-use crate::types::Incarnation;
-use crate::wire;
-use crate::wire::agent::{Request, Response, UnitStatus};
+use okapifs_config::find;
+use okapifs_config::node_dir::{AGENT, NodeDir};
+use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::Incarnation;
+use okapifs_protocol::wire;
+use okapifs_protocol::wire::agent::{Request, Response, UnitStatus};
+use okapifs_runtime::net::renewal::Renewal;
+use okapifs_runtime::net::rpc::Connection;
 
 /// The timeout for connecting to the agent, and for each request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -20,13 +20,13 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A connection to the agent.
-pub(crate) struct AgentLink {
+pub struct AgentLink {
     connection: Connection,
 }
 
 impl AgentLink {
     /// Connects to the agent that runs in `dir`; `None` when none does.
-    pub(crate) async fn connect(dir: &NodeDir) -> anyhow::Result<Option<Self>> {
+    pub async fn connect(dir: &NodeDir) -> anyhow::Result<Option<Self>> {
         let Some(agent) = dir.process(AGENT).filter(|agent| !agent.address.is_empty()) else {
             return Ok(None);
         };
@@ -42,14 +42,14 @@ impl AgentLink {
     }
 
     /// Connects to the agent at `host:port`.
-    pub(crate) async fn open(address: &str, credentials: &Credentials) -> anyhow::Result<Self> {
+    pub async fn open(address: &str, credentials: &Credentials) -> anyhow::Result<Self> {
         let any = Incarnation::default();
         let (connection, _) =
             Connection::open(address, credentials, Role::Agent, any, ANSWER_TIMEOUT).await?;
         Ok(Self { connection })
     }
 
-    pub(crate) async fn status(&self) -> anyhow::Result<Vec<UnitStatus>> {
+    pub async fn status(&self) -> anyhow::Result<Vec<UnitStatus>> {
         match self.ask(&Request::Status, ANSWER_TIMEOUT).await? {
             Response::Status(units) => Ok(units),
             _ => Err(unexpected()),
@@ -57,7 +57,7 @@ impl AgentLink {
     }
 
     /// Asks the agent to rescan the node directory and start the units that are not running.
-    pub(crate) async fn refresh(&self) -> anyhow::Result<()> {
+    pub async fn refresh(&self) -> anyhow::Result<()> {
         match self.ask(&Request::Refresh, ANSWER_TIMEOUT).await? {
             Response::Done => Ok(()),
             _ => Err(unexpected()),
@@ -65,7 +65,7 @@ impl AgentLink {
     }
 
     /// Has the agent run its notification program, and returns the description of the result.
-    pub(crate) async fn test_notification(&self) -> anyhow::Result<String> {
+    pub async fn test_notification(&self) -> anyhow::Result<String> {
         match self.ask(&Request::TestNotification, NOTIFY_TIMEOUT).await? {
             Response::Notified(result) => result.map_err(anyhow::Error::msg),
             _ => Err(unexpected()),
@@ -73,7 +73,7 @@ impl AgentLink {
     }
 
     /// Returns true if the agent's machine is shutting down, and its mounts still need the cluster.
-    pub(crate) async fn is_unmounting(&self) -> anyhow::Result<bool> {
+    pub async fn is_unmounting(&self) -> anyhow::Result<bool> {
         match self.ask(&Request::IsUnmounting, ANSWER_TIMEOUT).await? {
             Response::IsUnmounting(answer) => Ok(answer),
             _ => Err(unexpected()),
@@ -81,7 +81,7 @@ impl AgentLink {
     }
 
     /// Tells the agent that its machine's mounts have ended. Returns the other agents' addresses.
-    pub(crate) async fn report_unmounted(&self) -> anyhow::Result<BTreeSet<String>> {
+    pub async fn report_unmounted(&self) -> anyhow::Result<BTreeSet<String>> {
         match self.ask(&Request::Unmounted, ANSWER_TIMEOUT).await? {
             Response::Peers(addresses) => Ok(addresses),
             _ => Err(unexpected()),

@@ -11,7 +11,7 @@
 //! and the rest are only counted, unless they are unreadable or have another problem too.
 
 mod faults;
-pub(crate) mod lost;
+pub mod lost;
 mod servers;
 
 use std::collections::BTreeMap;
@@ -23,12 +23,12 @@ use indicatif::ProgressBar;
 use self::faults::{Fault, Readability, Wrong, healed, readability, wrong_shards};
 use self::servers::Servers;
 use super::{Admin, payload, summary, unexpected};
-use crate::host::config::find;
-use crate::host::text::print;
-use crate::types::{Ino, ServerId, StripeId, StripeRecord};
-use crate::wire::admin::{Request, Response, counted};
-use crate::wire::holders::Holders;
-use crate::wire::shards::Verdict;
+use okapifs_config::find;
+use okapifs_protocol::types::{Ino, ServerId, StripeId, StripeRecord};
+use okapifs_protocol::wire::admin::{Request, Response, counted};
+use okapifs_protocol::wire::holders::Holders;
+use okapifs_protocol::wire::shards::Verdict;
+use okapifs_text::print;
 
 /// The number of stripes per batch: the most that the leader returns ...
 const PORTION_STRIPES: u32 = 1024;
@@ -40,7 +40,7 @@ const UNREACHABLE_LISTED_MAX: u64 = 100;
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A running check.
-pub(crate) struct Check {
+pub struct Check {
     admin: Admin,
     servers: Servers,
     deep: bool,
@@ -72,7 +72,7 @@ async fn wait_for_scans(admin: &Admin) -> anyhow::Result<()> {
 }
 
 impl Check {
-    pub(crate) async fn begin(cluster: &find::Cluster, deep: bool) -> anyhow::Result<Self> {
+    pub async fn begin(cluster: &find::Cluster, deep: bool) -> anyhow::Result<Self> {
         let admin = Admin::connect(cluster).await?;
         wait_for_scans(&admin).await?;
         let mut servers = Servers::new(cluster.credentials.clone(), admin.placement().await?, deep);
@@ -92,7 +92,7 @@ impl Check {
     }
 
     /// Checks the monitors' own records.
-    pub(crate) async fn records(&mut self) -> anyhow::Result<()> {
+    pub async fn records(&mut self) -> anyhow::Result<()> {
         let (mut cursor, mut status) = (Some(Vec::new()), print::Status::new());
         while let Some(at) = cursor {
             let answer = self.admin.ask(&Request::Check { cursor: at }).await?;
@@ -114,7 +114,7 @@ impl Check {
     }
 
     /// Checks the shards of all stripes.
-    pub(crate) async fn stripes(&mut self) -> anyhow::Result<()> {
+    pub async fn stripes(&mut self) -> anyhow::Result<()> {
         let total = self.admin.status().await?.stripes.total;
         let bar = print::progress(total, "stripes");
         let limit = if self.deep { DEEP_PORTION_STRIPES } else { PORTION_STRIPES };
@@ -141,7 +141,7 @@ impl Check {
     }
 
     /// Prints how to give up the unreadable stripes, if there are any.
-    pub(crate) async fn advise(&self) -> anyhow::Result<()> {
+    pub async fn advise(&self) -> anyhow::Result<()> {
         match self.unreadable.len() {
             0 => Ok(()),
             stripes => lost::advise(&self.admin, stripes, self.holders().await?).await,
@@ -260,7 +260,7 @@ impl Check {
         print::line(text);
     }
 
-    pub(crate) fn conclude(&self) -> ExitCode {
+    pub fn conclude(&self) -> ExitCode {
         let unchecked = counted(self.unchecked, "shard");
         let what = match (self.deep, self.unchecked) {
             (true, 0) => "every block read".to_owned(),

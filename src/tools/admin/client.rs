@@ -7,21 +7,23 @@ use anyhow::{Context, anyhow};
 use futures::TryFutureExt;
 
 use super::quorum;
-use crate::crypto::{Credentials, Role};
-use crate::env::random::{Random, SystemRandom};
-use crate::env::system::monitors::{AskError, MonitorLinks};
-use crate::env::system::renewal::Renewal;
-use crate::env::system::rpc::{ConnectError, Connection};
-use crate::env::task;
-use crate::host::config::find::{self, Cluster};
-use crate::host::config::node_dir::NodeDir;
-use crate::host::text::print;
-use crate::types::{DiskRoom, Incarnation, PlacementMap, ServerId, SignedTicket, VolumeId};
-use crate::wire::admin::{self, Request, Response};
-use crate::wire::events::Event;
-use crate::wire::mirrors::{self, Mirror};
-use crate::wire::servers::{Description, Drive};
-use crate::wire::{self, claims, metadata, retention, trust};
+use okapifs_config::find::{self, Cluster};
+use okapifs_config::node_dir::NodeDir;
+use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::{
+    DiskRoom, Incarnation, PlacementMap, ServerId, SignedTicket, VolumeId,
+};
+use okapifs_protocol::wire::admin::{self, Request, Response};
+use okapifs_protocol::wire::events::Event;
+use okapifs_protocol::wire::mirrors::{self, Mirror};
+use okapifs_protocol::wire::servers::{Description, Drive};
+use okapifs_protocol::wire::{self, claims, metadata, retention, trust};
+use okapifs_runtime::net::monitors::{AskError, MonitorLinks};
+use okapifs_runtime::net::renewal::Renewal;
+use okapifs_runtime::net::rpc::{ConnectError, Connection};
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::task;
+use okapifs_text::print;
 
 /// The timeout for connecting to the first monitor. It allows for a few attempts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -39,21 +41,22 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 #[error(
     "it is unknown whether the change was made; check with `okapifs status` or the matching `list` command before you repeat it"
 )]
-pub(crate) struct OutcomeUnknown;
+pub struct OutcomeUnknown;
 
 /// Returns the payload of a response if it is the expected variant, and [`unexpected`] otherwise.
+#[macro_export]
 macro_rules! payload {
     ($response:expr, $variant:path) => {
         match $response {
             $variant(payload) => anyhow::Ok(payload),
-            _ => Err($crate::tools::admin::unexpected()),
+            _ => Err($crate::admin::unexpected()),
         }
     };
 }
-pub(crate) use payload;
+pub use crate::payload;
 
 /// An administrative connection to the monitors.
-pub(crate) struct Admin {
+pub struct Admin {
     monitors: MonitorLinks,
     /// `host:port` of the monitors that were known at connection time.
     addresses: Vec<String>,
@@ -63,7 +66,7 @@ pub(crate) struct Admin {
 
 impl Admin {
     /// Connects to the monitors; one that answers is enough.
-    pub(crate) async fn connect(cluster: &Cluster) -> anyhow::Result<Self> {
+    pub async fn connect(cluster: &Cluster) -> anyhow::Result<Self> {
         let credentials = cluster.credentials.clone();
         let tls = cluster.config_dir.join("tls");
         let renewal = Renewal::new(credentials.clone(), tls, cluster.monitors.clone());
@@ -93,7 +96,7 @@ impl Admin {
     }
 
     /// Connects with the client configuration of a node.
-    pub(crate) async fn of_node(dir: &NodeDir) -> anyhow::Result<Self> {
+    pub async fn of_node(dir: &NodeDir) -> anyhow::Result<Self> {
         Self::connect(&find::configured(&dir.client())?).await
     }
 
@@ -102,7 +105,7 @@ impl Admin {
         Cluster { monitors: self.addresses.clone(), credentials, config_dir }
     }
 
-    pub(crate) fn client_name(&self) -> &str {
+    pub fn client_name(&self) -> &str {
         &self.credentials.identity().name
     }
 
@@ -112,7 +115,7 @@ impl Admin {
     }
 
     /// Sends an administrative query.
-    pub(crate) async fn ask(&self, question: &Request) -> anyhow::Result<Response> {
+    pub async fn ask(&self, question: &Request) -> anyhow::Result<Response> {
         payload!(
             self.call(&metadata::Request::Admin(question.clone())).await?,
             metadata::Response::Admin
@@ -121,7 +124,7 @@ impl Admin {
 
     /// Asks for a change, which is made at most once. An error has [`OutcomeUnknown`] as its
     /// context unless the change was certainly not made.
-    pub(crate) async fn change(&self, request: Request) -> anyhow::Result<Response> {
+    pub async fn change(&self, request: Request) -> anyhow::Result<Response> {
         // Waits for a leader, so that a cluster without one gives a definite failure.
         self.placement().await?;
         let request = metadata::Request::AdminOnce { id: SystemRandom.u128(), request };
@@ -142,10 +145,7 @@ impl Admin {
 
     /// Sends a request to the leader, and waits briefly for an election if there is none. A refusal
     /// is an error.
-    pub(crate) async fn call(
-        &self,
-        request: &metadata::Request,
-    ) -> anyhow::Result<metadata::Response> {
+    pub async fn call(&self, request: &metadata::Request) -> anyhow::Result<metadata::Response> {
         match self.monitors.ask(request, ANSWER_TIMEOUT, ELECTION_TIMEOUT).await {
             Err(AskError::NoLeader) => Err(anyhow!(self.why_no_leader().await)),
             Ok(metadata::Response::Refused(refusal)) => Err(refusal.into()),
@@ -195,21 +195,18 @@ impl Admin {
     }
 
     /// Sends a request about claims. Their changes are safe to repeat, so they need no receipt.
-    pub(crate) async fn claims(
-        &self,
-        request: claims::Request,
-    ) -> anyhow::Result<claims::Response> {
+    pub async fn claims(&self, request: claims::Request) -> anyhow::Result<claims::Response> {
         payload!(self.ask(&Request::Claims(request)).await?, Response::Claims)
     }
 
     /// Returns the cluster's status.
-    pub(crate) async fn status(&self) -> anyhow::Result<admin::Status> {
-        let node = crate::env::system::node().context("this machine has no id")?.id;
+    pub async fn status(&self) -> anyhow::Result<admin::Status> {
+        let node = okapifs_runtime::system::node().context("this machine has no id")?.id;
         Ok(*payload!(self.ask(&Request::Status { node }).await?, Response::Status)?)
     }
 
     /// Returns the data that would be lost if these servers were down too.
-    pub(crate) async fn losses(&self, names: &[String]) -> anyhow::Result<admin::Losses> {
+    pub async fn losses(&self, names: &[String]) -> anyhow::Result<admin::Losses> {
         let servers = names.to_vec();
         let question = Request::Losses { servers };
         loop {
@@ -221,13 +218,13 @@ impl Admin {
     }
 
     /// Returns the fault tolerance that would remain without these servers.
-    pub(crate) async fn outlook(&self, names: &[String]) -> anyhow::Result<admin::Outlook> {
+    pub async fn outlook(&self, names: &[String]) -> anyhow::Result<admin::Outlook> {
         let without = names.to_vec();
         payload!(self.ask(&Request::Outlook { without }).await?, Response::Outlook)
     }
 
     /// Returns all volumes, sorted by path.
-    pub(crate) async fn volumes(&self) -> anyhow::Result<Vec<admin::VolumeStatus>> {
+    pub async fn volumes(&self) -> anyhow::Result<Vec<admin::VolumeStatus>> {
         payload!(self.ask(&Request::Volumes).await?, Response::Volumes)
     }
 
@@ -242,27 +239,27 @@ impl Admin {
     }
 
     /// Returns the mirrors that this client may see.
-    pub(crate) async fn mirrors(&self) -> anyhow::Result<Vec<Mirror>> {
+    pub async fn mirrors(&self) -> anyhow::Result<Vec<Mirror>> {
         payload!(self.ask(&Request::Mirror(mirrors::Request::List)).await?, Response::Mirrors)
     }
 
     /// Returns all clients, including revoked ones.
-    pub(crate) async fn clients(&self) -> anyhow::Result<Vec<trust::ClientEntry>> {
+    pub async fn clients(&self) -> anyhow::Result<Vec<trust::ClientEntry>> {
         payload!(self.ask_trust(trust::Request::Clients).await?, trust::Response::Clients)
     }
 
     /// Returns the terms of tokens and clients.
-    pub(crate) async fn terms(&self) -> anyhow::Result<trust::AllTerms> {
+    pub async fn terms(&self) -> anyhow::Result<trust::AllTerms> {
         payload!(self.ask_trust(trust::Request::Terms).await?, trust::Response::Terms)
     }
 
     /// Returns the protected volumes.
-    pub(crate) async fn protections(&self) -> anyhow::Result<Vec<retention::Protection>> {
+    pub async fn protections(&self) -> anyhow::Result<Vec<retention::Protection>> {
         payload!(self.ask(&Request::Protections).await?, Response::Protections)
     }
 
     /// Returns the protection of one volume, if it has any.
-    pub(crate) async fn protection(
+    pub async fn protection(
         &self,
         volume: VolumeId,
     ) -> anyhow::Result<Option<retention::Protection>> {
@@ -271,15 +268,12 @@ impl Admin {
     }
 
     /// Returns the events with numbers above `after`, oldest first.
-    pub(crate) async fn events(&self, after: u64) -> anyhow::Result<Vec<Event>> {
+    pub async fn events(&self, after: u64) -> anyhow::Result<Vec<Event>> {
         payload!(self.ask(&Request::Events { after }).await?, Response::Events)
     }
 
     /// Sends a query or a change that concerns tokens and clients.
-    pub(crate) async fn ask_trust(
-        &self,
-        question: trust::Request,
-    ) -> anyhow::Result<trust::Response> {
+    pub async fn ask_trust(&self, question: trust::Request) -> anyhow::Result<trust::Response> {
         let only_reads = matches!(
             question,
             trust::Request::Tokens | trust::Request::Clients | trust::Request::Terms
@@ -295,7 +289,7 @@ impl Admin {
     }
 
     /// Makes a change whose only reply is `Done`.
-    pub(crate) async fn have_done(&self, request: &Request) -> anyhow::Result<()> {
+    pub async fn have_done(&self, request: &Request) -> anyhow::Result<()> {
         loop {
             match self.change(request.clone()).await {
                 answer if report_counting(&answer) => {}
@@ -306,7 +300,7 @@ impl Admin {
     }
 
     /// Enrolls a new monitor or server.
-    pub(crate) async fn enroll(&self, enroll: trust::Enroll) -> anyhow::Result<trust::Enrolled> {
+    pub async fn enroll(&self, enroll: trust::Enroll) -> anyhow::Result<trust::Enrolled> {
         self.placement().await?;
         // The monitors recognize a repetition by the new member's key.
         match self.repeat(&metadata::Request::Enroll(enroll)).await.context(OutcomeUnknown)? {
@@ -317,7 +311,7 @@ impl Admin {
     }
 
     /// Returns the placement map, which lists the servers and their addresses.
-    pub(crate) async fn placement(&self) -> anyhow::Result<PlacementMap> {
+    pub async fn placement(&self) -> anyhow::Result<PlacementMap> {
         payload!(self.ask(&Request::Placement).await?, Response::Placement)
     }
 }
@@ -349,12 +343,12 @@ fn is_silence(error: &ConnectError) -> bool {
 
 /// The error for a response that does not match its request, which means that the peer runs another
 /// version.
-pub(crate) fn unexpected() -> anyhow::Error {
+pub fn unexpected() -> anyhow::Error {
     anyhow!("the monitor's response does not match the request; update okapifs on both ends")
 }
 
 /// Connects to the monitors, and runs `work` to completion.
-pub(crate) fn run<T>(
+pub fn run<T>(
     cluster: &Cluster,
     work: impl AsyncFnOnce(&Admin) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
@@ -363,7 +357,7 @@ pub(crate) fn run<T>(
 
 /// Runs `work` on a single-threaded runtime, which is enough for a command that only sends requests
 /// and waits.
-pub(crate) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+pub fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

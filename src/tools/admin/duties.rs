@@ -7,21 +7,23 @@ use anyhow::{Context, bail};
 use super::Admin;
 use super::fleet::Fleet;
 use super::forecast::{Forecast, Work};
-use crate::types::{Health, ServerChanges, ServerDuty, ServerState, Width};
-use crate::wire::admin::{Request, SERVER_MAINTENANCE, ServerStatus, Status, reason_key};
+use okapifs_protocol::types::{Health, ServerChanges, ServerDuty, ServerState, Width};
+use okapifs_protocol::wire::admin::{
+    Request, SERVER_MAINTENANCE, ServerStatus, Status, reason_key,
+};
 
 #[derive(Default)]
-pub(crate) struct Assigned {
+pub struct Assigned {
     /// One sentence per server that describes the effect.
-    pub(crate) sentences: Vec<String>,
+    pub sentences: Vec<String>,
     /// The space that a drain leaves, unless `warning` is about that.
-    pub(crate) notes: Vec<String>,
-    pub(crate) warning: Option<String>,
+    pub notes: Vec<String>,
+    pub warning: Option<String>,
 }
 
 /// Assigns a duty to the servers in `names`. `name` is the name that the user typed.
 /// A drain and maintenance do not replace each other.
-pub(crate) async fn assign(
+pub async fn assign(
     admin: &Admin,
     name: &str,
     names: &[String],
@@ -64,16 +66,12 @@ pub(crate) async fn assign(
 }
 
 /// Returns true if a draining server is also in maintenance. For other servers, use their duty.
-pub(crate) fn may_stop(reason_keys: &BTreeSet<String>, name: &str) -> bool {
+pub fn may_stop(reason_keys: &BTreeSet<String>, name: &str) -> bool {
     reason_keys.contains(&reason_key(Health::Warn, SERVER_MAINTENANCE, name))
 }
 
 /// Ends a drain or maintenance. Servers that have the other of these duties keep it.
-pub(crate) async fn end(
-    admin: &Admin,
-    names: &[String],
-    ended: ServerDuty,
-) -> anyhow::Result<Assigned> {
+pub async fn end(admin: &Admin, names: &[String], ended: ServerDuty) -> anyhow::Result<Assigned> {
     let (mut serving, mut draining, mut sentences) = (Vec::new(), Vec::new(), Vec::new());
     let Fleet { status, reason_keys, .. } = Fleet::of(admin).await?;
     let servers = status.servers.into_iter();
@@ -107,7 +105,7 @@ fn only(duty: ServerDuty) -> ServerChanges {
 }
 
 /// Changes these servers, unless the cluster cannot spare them.
-pub(crate) async fn change(
+pub async fn change(
     admin: &Admin,
     name: &str,
     names: &[String],

@@ -6,17 +6,17 @@ use std::path::Path;
 use anyhow::{Context, bail};
 
 use super::{Admin, unexpected};
-use crate::types::{Ino, PlacementMap, ServerId};
-use crate::wire::admin::{Request, Response};
-use crate::wire::queries::{Extents, MapSlice};
+use okapifs_protocol::types::{Ino, PlacementMap, ServerId};
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::queries::{Extents, MapSlice};
 
 /// Returns a file's metadata, without following a symbolic link.
-pub(crate) fn metadata(file: &Path) -> anyhow::Result<Metadata> {
+pub fn metadata(file: &Path) -> anyhow::Result<Metadata> {
     fs::symlink_metadata(file).with_context(|| format!("{} cannot be read", file.display()))
 }
 
 /// Calls `look` for each slice of a file's extent map, in order.
-pub(crate) async fn slices(
+pub async fn slices(
     admin: &Admin,
     file: &Path,
     ino: Ino,
@@ -33,12 +33,7 @@ pub(crate) async fn slices(
     Ok(())
 }
 
-pub(crate) async fn slice(
-    admin: &Admin,
-    file: &Path,
-    ino: Ino,
-    offset: u64,
-) -> anyhow::Result<MapSlice> {
+pub async fn slice(admin: &Admin, file: &Path, ino: Ino, offset: u64) -> anyhow::Result<MapSlice> {
     match admin.ask(&Request::Where { ino, offset }).await? {
         Response::Map(slice) => Ok(slice),
         Response::NotFound => bail!(
@@ -50,7 +45,7 @@ pub(crate) async fn slice(
 }
 
 /// Describes a server for the user: its ID, failure domain and address.
-pub(crate) fn server_text(placement: &PlacementMap, id: ServerId) -> String {
+pub fn server_text(placement: &PlacementMap, id: ServerId) -> String {
     let server = placement.servers.iter().find(|server| server.id == id);
     server.map_or_else(
         || format!("server {id}"),

@@ -8,17 +8,17 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::{Admin, payload, summary, tables};
-use crate::env::system::node;
-use crate::host::text::print;
-use crate::types::timing::SUSPECT_TIMEOUT;
-use crate::types::{DiskRoom, Health, MonitorRole, ServerId, ServerState};
-use crate::wire::admin::{
+use okapifs_protocol::types::timing::SUSPECT_TIMEOUT;
+use okapifs_protocol::types::{DiskRoom, Health, MonitorRole, ServerId, ServerState};
+use okapifs_protocol::wire::admin::{
     DISK_ERRORS, NEW_LEADER, Outlook, Overview, Request, Response, SERVER_UNREACHABLE,
     ServerStatus, Status, reason_key,
 };
-use crate::wire::machines::{ID_PREFIX, Liveness, Machine};
-use crate::wire::registry::Registry;
-use crate::wire::servers::{Description, Drive};
+use okapifs_protocol::wire::machines::{ID_PREFIX, Liveness, Machine};
+use okapifs_protocol::wire::registry::Registry;
+use okapifs_protocol::wire::servers::{Description, Drive};
+use okapifs_runtime::system::node;
+use okapifs_text::print;
 
 /// A new leader has noticed every silent server after this time.
 const SETTLING_TIME: Duration = SUSPECT_TIMEOUT.saturating_add(Duration::from_secs(2));
@@ -26,13 +26,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The servers' own descriptions of their disks.
 #[derive(Default)]
-pub(crate) struct Disks {
+pub struct Disks {
     descriptions: BTreeMap<ServerId, Description>,
     drives: BTreeMap<ServerId, Drive>,
 }
 
 impl Disks {
-    pub(crate) async fn of(admin: &Admin, status: &Status) -> anyhow::Result<Self> {
+    pub async fn of(admin: &Admin, status: &Status) -> anyhow::Result<Self> {
         if !answers_queries(status) {
             return Ok(Self::default());
         }
@@ -41,18 +41,18 @@ impl Disks {
     }
 }
 
-pub(crate) struct Fleet {
-    pub(crate) status: Status,
+pub struct Fleet {
+    pub status: Status,
     /// See [`Overview::reason_keys`].
-    pub(crate) reason_keys: BTreeSet<String>,
+    pub reason_keys: BTreeSet<String>,
     pub(super) registry: Registry,
     /// The ID of the machine that runs this command.
-    pub(crate) own_id: String,
+    pub own_id: String,
 }
 
 impl Fleet {
     /// Returns the servers whose disks are failing, or that the monitors cannot reach.
-    pub(crate) fn doubted(&self) -> BTreeSet<ServerId> {
+    pub fn doubted(&self) -> BTreeSet<ServerId> {
         let warns = |kind, name| self.reason_keys.contains(&reason_key(Health::Warn, kind, name));
         let servers = self.status.servers.iter();
         let doubted = servers
@@ -60,7 +60,7 @@ impl Fleet {
         doubted.map(|server| server.id).collect()
     }
 
-    pub(crate) async fn of(admin: &Admin) -> anyhow::Result<Self> {
+    pub async fn of(admin: &Admin) -> anyhow::Result<Self> {
         let request = Request::Overview { node: node().context("this machine has no id")?.id };
         let Overview { status, reason_keys, registry } =
             *payload!(admin.ask(&request).await?, Response::Overview)?;
@@ -70,7 +70,7 @@ impl Fleet {
 
     /// Like [`Self::of`], for commands that choose between live and dead members. A new leader shows
     /// all servers as up at first, so this waits until they have reported or are missed.
-    pub(crate) async fn settled(admin: &Admin) -> anyhow::Result<Self> {
+    pub async fn settled(admin: &Admin) -> anyhow::Result<Self> {
         let (mut leader, mut since) = (None, Instant::now());
         loop {
             let (asked, fleet) = (Instant::now(), Self::of(admin).await?);
@@ -89,15 +89,15 @@ impl Fleet {
     }
 
     /// Returns all machines, including removed ones and clients that are switched off.
-    pub(crate) fn machines(&self) -> Vec<Machine<'_>> {
+    pub fn machines(&self) -> Vec<Machine<'_>> {
         Machine::all(&self.status, &self.registry)
     }
 
-    pub(crate) fn machine(&self, id: &str) -> Option<Machine<'_>> {
+    pub fn machine(&self, id: &str) -> Option<Machine<'_>> {
         self.machines().into_iter().find(|machine| machine.id == id)
     }
 
-    pub(crate) fn serving(&self) -> Vec<Machine<'_>> {
+    pub fn serving(&self) -> Vec<Machine<'_>> {
         self.machines().into_iter().filter(Machine::serves).collect()
     }
 
@@ -109,7 +109,7 @@ impl Fleet {
     }
 
     /// Returns the sentence that says how many more failures the cluster survives.
-    pub(crate) async fn spare(&self, admin: &Admin, outlook: Option<&Outlook>) -> String {
+    pub async fn spare(&self, admin: &Admin, outlook: Option<&Outlook>) -> String {
         let mut volumes = Vec::new();
         if answers_queries(&self.status) && outlook.is_some_and(|it| it.volumes.len() > 1) {
             match admin.volumes().await {
@@ -123,7 +123,7 @@ impl Fleet {
     }
 
     /// Returns one row for each machine, and one more for each of its further disks.
-    pub(crate) fn rows(&self, Disks { descriptions, drives }: &Disks) -> Vec<Vec<String>> {
+    pub fn rows(&self, Disks { descriptions, drives }: &Disks) -> Vec<Vec<String>> {
         let mut rows = vec![tables::row([
             "MACHINE", "ADDRESS", "STATE", "ROLES", "DISK", "DEVICE", "USED", "CAPACITY", "SERVER",
             "DUTY", "ID", "SERIAL", "MODEL",
@@ -154,7 +154,7 @@ impl Fleet {
     }
 
     /// Returns the JSON form that docs/reference/json.md describes.
-    pub(crate) fn json(&self, Disks { descriptions, drives }: &Disks) -> Value {
+    pub fn json(&self, Disks { descriptions, drives }: &Disks) -> Value {
         let disk = |server: &ServerStatus| {
             let (description, drive) = (descriptions.get(&server.id), drives.get(&server.id));
             json!({

@@ -5,18 +5,18 @@
 
 use super::fleet::Fleet;
 use super::{Admin, machines, payload};
-use crate::host::config::find;
-use crate::host::text::print;
-use crate::types::space::reboot_grace;
-use crate::types::{Ino, ServerDuty};
-use crate::wire::admin::{
+use okapifs_config::find;
+use okapifs_protocol::types::space::reboot_grace;
+use okapifs_protocol::types::{Ino, ServerDuty};
+use okapifs_protocol::wire::admin::{
     Losses, MONITORS_FULL, NEXT_REASON, Request, Response, SERVERS_FULL, counted, listed,
     reason_kind,
 };
+use okapifs_text::print;
 
 /// The data that would be lost, with the paths of the example files.
-pub(crate) struct LossReport {
-    pub(crate) losses: Losses,
+pub struct LossReport {
+    pub losses: Losses,
     unreadable: Vec<String>,
     at_risk: Vec<String>,
     /// The monitors on these servers' machines, if the majority depends on them.
@@ -39,7 +39,7 @@ async fn paths(admin: &Admin, inos: &[Ino]) -> anyhow::Result<Vec<String>> {
 }
 
 impl LossReport {
-    pub(crate) async fn of(admin: &Admin, names: &[String]) -> anyhow::Result<Self> {
+    pub async fn of(admin: &Admin, names: &[String]) -> anyhow::Result<Self> {
         let fleet = Fleet::of(admin).await?;
         let servers = &machines::servers(&fleet, names)?;
         let others = || fleet.status.servers.iter().filter(|one| !servers.contains(&one.name));
@@ -64,7 +64,7 @@ impl LossReport {
     }
 
     /// Returns whether the servers can be stopped safely, and a sentence that says so.
-    pub(crate) fn verdict(&self, servers: &[String]) -> (bool, String) {
+    pub fn verdict(&self, servers: &[String]) -> (bool, String) {
         let names = listed(servers);
         if self.is_everything {
             let why = "nothing could be read or written, because that is where all the data is. To stop the whole cluster, run `okapifs down DIR`";
@@ -94,7 +94,7 @@ impl LossReport {
         })
     }
 
-    pub(crate) fn explain(&self) {
+    pub fn explain(&self) {
         if !self.losses.volumes_full.is_empty() {
             print::line(format_args!(
                 "(writers first wait up to {} minutes for a server to return; then history is dropped, or they fail)",
@@ -124,7 +124,7 @@ fn list(what: &str, paths: &[String]) {
     }
 }
 
-pub(crate) fn ask(servers: &[String], cluster: Option<&str>) -> anyhow::Result<LossReport> {
+pub fn ask(servers: &[String], cluster: Option<&str>) -> anyhow::Result<LossReport> {
     let cluster = find::cluster(cluster)?;
     super::run(&cluster, async |admin| LossReport::of(admin, servers).await)
 }

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use super::tables;
-use crate::env::clock::{Clock, SystemClock};
-use crate::host::text::{duration, print};
-use crate::wire::mirrors::Mirror;
+use okapifs_protocol::wire::mirrors::Mirror;
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_text::{duration, print};
 
 /// Returns the age of a mirror's last complete copy in seconds, if it has one.
 pub(crate) fn age_s(mirror: &Mirror) -> Option<u64> {
@@ -18,7 +18,7 @@ pub(crate) fn is_overdue(mirror: &Mirror) -> bool {
 }
 
 /// Returns the JSON form that docs/reference/json.md describes.
-pub(crate) fn json(mirror: &Mirror) -> Value {
+pub fn json(mirror: &Mirror) -> Value {
     json!({
         "id": format!("{:08x}", mirror.id),
         "host": mirror.host,
@@ -32,7 +32,7 @@ pub(crate) fn json(mirror: &Mirror) -> Value {
     })
 }
 
-pub(crate) fn table(mirrors: &[Mirror]) -> Vec<Vec<String>> {
+pub fn table(mirrors: &[Mirror]) -> Vec<Vec<String>> {
     let row = |mirror: &Mirror| {
         let every = Some(mirror.every_s).filter(|every_s| *every_s > 0);
         vec![

@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 
 use super::Admin;
-use crate::crypto::{Credentials, Role};
-use crate::env::system::rpc::Connection;
-use crate::types::{MonitorRole, VolumeId};
-use crate::wire::peers::{Request, Response};
-use crate::wire::{decode, encode};
+use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::{MonitorRole, VolumeId};
+use okapifs_protocol::wire::peers::{Request, Response};
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::net::rpc::Connection;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of attempts to send a vote while the leader keeps changing.
@@ -20,11 +20,7 @@ const ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Casts the vote of the monitor with these credentials. Repeating a vote is harmless.
-pub(crate) async fn vote(
-    admin: &Admin,
-    monitor: &Credentials,
-    volume: VolumeId,
-) -> anyhow::Result<()> {
+pub async fn vote(admin: &Admin, monitor: &Credentials, volume: VolumeId) -> anyhow::Result<()> {
     for _ in 0..ATTEMPTS {
         let monitors = admin.status().await?.monitors;
         if let Some(leader) = monitors.iter().find(|one| one.role == MonitorRole::Leader) {

@@ -2,18 +2,18 @@
 
 use std::path::Path;
 
-use crate::host::agent::stages::Role;
-use crate::host::agent::starts::Starts;
-use crate::host::config::node_dir::{self, NodeDir};
-use crate::host::config::{AgentFile, ClientFile, ConfigFile, MonitorFile};
-use crate::wire::admin::listed;
-use crate::wire::machines::host;
+use okapifs_agent::stages::Role;
+use okapifs_agent::starts::Starts;
+use okapifs_config::node_dir::{self, NodeDir};
+use okapifs_config::{AgentFile, ClientFile, ConfigFile, MonitorFile};
+use okapifs_protocol::wire::admin::listed;
+use okapifs_protocol::wire::machines::host;
 
 const RECOVER: &str = "If a majority of the monitors is lost for good, `okapifs recover` brings the cluster back in place. Keep the servers' directories: as a last resort, `okapifs rescue` copies the files out of them (docs/recovery.md)";
 
 /// The monitors that a node's configuration expects on the node itself.
 #[derive(Debug, Default)]
-pub(crate) struct LocalMonitors {
+pub struct LocalMonitors {
     /// How many of the known addresses are on this machine, and how many are elsewhere.
     expected: usize,
     elsewhere: usize,
@@ -26,7 +26,7 @@ pub(crate) struct LocalMonitors {
 impl LocalMonitors {
     /// Inspects a node's directory. An unreadable file proves nothing here, and the process that
     /// owns it reports the error.
-    pub(crate) fn of(dir: &NodeDir) -> Self {
+    pub fn of(dir: &NodeDir) -> Self {
         let known = ClientFile::load(&dir.client());
         known.ok().and_then(|file| Self::among(dir, &file.monitors)).unwrap_or_default()
     }
@@ -49,21 +49,21 @@ impl LocalMonitors {
     }
 
     /// Returns true if at least half of the monitors expected here have lost their directories.
-    pub(crate) fn are_mostly_gone(&self) -> bool {
+    pub fn are_mostly_gone(&self) -> bool {
         !self.gone.is_empty() && 2 * self.present <= self.expected
     }
 
     /// Returns true if the cluster seems to have lost its majority on this machine alone.
-    pub(crate) fn lack_majority(&self) -> bool {
+    pub fn lack_majority(&self) -> bool {
         self.are_mostly_gone() && self.elsewhere == 0
     }
 
-    pub(crate) fn none_is_left(&self) -> bool {
+    pub fn none_is_left(&self) -> bool {
         self.lack_majority() && self.present == 0
     }
 
     /// Names the missing directories, and explains how to recover.
-    pub(crate) fn advice(&self) -> String {
+    pub fn advice(&self) -> String {
         // A monitor that was removed properly leaves no address behind.
         if self.gone.is_empty() || (self.expected <= self.present && !self.none_is_left()) {
             return RECOVER.to_owned();

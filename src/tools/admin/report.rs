@@ -7,24 +7,24 @@ use super::client::unless_forbidden;
 use super::fleet::Fleet;
 use super::unequal::Unequal;
 use super::{Admin, mirrors};
-use crate::host::config::find;
-use crate::host::config::node_dir::NodeDir;
-use crate::host::text::print;
-use crate::wire::admin::Outlook;
-use crate::wire::agent::{UnitState, UnitStatus};
-use crate::wire::mirrors::Mirror;
+use okapifs_config::find;
+use okapifs_config::node_dir::NodeDir;
+use okapifs_protocol::wire::admin::Outlook;
+use okapifs_protocol::wire::agent::{UnitState, UnitStatus};
+use okapifs_protocol::wire::mirrors::Mirror;
+use okapifs_text::print;
 
-pub(crate) struct Report {
-    pub(crate) fleet: Fleet,
+pub struct Report {
+    pub fleet: Fleet,
     /// `None` for a client that is restricted to a subtree.
-    pub(crate) outlook: Option<Outlook>,
-    pub(crate) mirrors: Vec<Mirror>,
-    pub(crate) unequal: Vec<Unequal>,
-    pub(crate) units: Vec<UnitStatus>,
+    pub outlook: Option<Outlook>,
+    pub mirrors: Vec<Mirror>,
+    pub unequal: Vec<Unequal>,
+    pub units: Vec<UnitStatus>,
 }
 
 impl Report {
-    pub(crate) async fn of(admin: &Admin, cluster: &find::Cluster) -> anyhow::Result<Self> {
+    pub async fn of(admin: &Admin, cluster: &find::Cluster) -> anyhow::Result<Self> {
         let fleet = Fleet::of(admin).await?;
         Ok(Self {
             unequal: Unequal::all(admin, &fleet.status).await?,
@@ -36,7 +36,7 @@ impl Report {
     }
 
     /// Returns the JSON form that docs/reference/json.md describes.
-    pub(crate) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         let mut json = json!(self.fleet.status);
         json["units"] = self.units.iter().map(unit_json).collect();
         json["outlook"] = json!(self.outlook);
@@ -73,7 +73,7 @@ fn unit_json(unit: &UnitStatus) -> Value {
     })
 }
 
-pub(crate) fn unit_state(state: UnitState) -> &'static str {
+pub fn unit_state(state: UnitState) -> &'static str {
     match state {
         UnitState::Due => "due",
         UnitState::Starting => "starting",

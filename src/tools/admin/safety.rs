@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::extents::server_text;
-use crate::types::{PlacementMap, ServerDuty, ServerId, ServerState, StripeRecord};
-use crate::wire::admin::counted;
-use crate::wire::shards::ShardId;
+use okapifs_protocol::types::{PlacementMap, ServerDuty, ServerId, ServerState, StripeRecord};
+use okapifs_protocol::wire::admin::counted;
+use okapifs_protocol::wire::shards::ShardId;
 
 /// The fault tolerance of a set of stripes.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Safety {
+pub struct Safety {
     stripes: u64,
     /// How many more shards the weakest stripe can lose. Negative if that stripe is unreadable.
     spare: Option<i32>,
     /// The servers that are down or in maintenance, each with the number of affected stripes.
-    pub(crate) away: BTreeMap<ServerId, u64>,
+    pub away: BTreeMap<ServerId, u64>,
     /// The servers that are still scanning their disks, each with the number of affected stripes.
     scanning: BTreeMap<ServerId, u64>,
     /// The number of shards that are damaged or missing on a running server.
@@ -26,7 +26,7 @@ pub(crate) struct Safety {
 }
 
 impl Safety {
-    pub(crate) fn of<'a>(
+    pub fn of<'a>(
         stripes: impl Iterator<Item = &'a StripeRecord>,
         parity: u8,
         placement: &PlacementMap,
@@ -42,7 +42,7 @@ impl Safety {
         for stripe in stripes {
             let (mut missing, mut uncertain) = (0, 0);
             for (index, place) in (0..=u8::MAX).zip(&stripe.shards) {
-                let index = crate::types::ShardIndex(index);
+                let index = okapifs_protocol::types::ShardIndex(index);
                 let is_damaged = lost.contains(&ShardId { stripe: stripe.id, index });
                 if !is_up(place.server) {
                     *safety.away.entry(place.server).or_default() += 1;
@@ -73,7 +73,7 @@ impl Safety {
         safety
     }
 
-    pub(crate) fn sentence(&self) -> String {
+    pub fn sentence(&self) -> String {
         let stripes = counted(self.stripes, "stripe");
         match self.spare {
             None => "it has no data of its own".to_owned(),
@@ -86,7 +86,7 @@ impl Safety {
         }
     }
 
-    pub(crate) fn reasons(&self, placement: &PlacementMap) -> Vec<String> {
+    pub fn reasons(&self, placement: &PlacementMap) -> Vec<String> {
         let mut reasons = Vec::new();
         for (&id, &missed) in &self.away {
             let stripes = counted(missed, "stripe");
@@ -128,7 +128,7 @@ impl Safety {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{
+    use okapifs_protocol::types::{
         Codec, Epoch, ServerEntry, ShardHash, ShardIndex, ShardPlace, StorageClass, StripeId,
         Weight, Width,
     };

@@ -6,23 +6,23 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use rustix::io::Errno;
 
-use crate::env::system::beneath::{Dir, PathError, if_there};
-use crate::env::system::mount_sync::sync_mount;
-use crate::tools::restore::{self, Place};
-use crate::types::VolumeId;
+use crate::restore::{self, Place};
+use okapifs_protocol::types::VolumeId;
+use okapifs_runtime::system::beneath::{Dir, PathError, if_there};
+use okapifs_runtime::system::mount_sync::sync_mount;
 
 /// A path, and the volumes whose snapshots may show it.
-pub(crate) struct Showing {
+pub struct Showing {
     path: PathBuf,
     /// The nearest directory that exists: the path itself, or one above it.
-    pub(crate) nearest: PathBuf,
+    pub nearest: PathBuf,
     /// Innermost first. An outer volume's snapshots show the path from before the inner volume was
     /// created.
-    pub(crate) volumes: Vec<VolumeId>,
+    pub volumes: Vec<VolumeId>,
 }
 
 impl Showing {
-    pub(crate) fn of(path: &Path) -> anyhow::Result<Self> {
+    pub fn of(path: &Path) -> anyhow::Result<Self> {
         let path = resolved(path)?;
         let (mut nearest, mut volumes) = (None, Vec::new());
         for above in path.ancestors().skip(usize::from(path.is_symlink())) {
@@ -48,7 +48,7 @@ impl Showing {
     }
 
     /// Returns true if that snapshot of that volume shows the path.
-    pub(crate) fn is_in(&self, volume: VolumeId, name: &str) -> anyhow::Result<bool> {
+    pub fn is_in(&self, volume: VolumeId, name: &str) -> anyhow::Result<bool> {
         // Snapshots of different volumes may have the same name.
         let open = |path: &Path| {
             let dir = Dir::open(path)?;
@@ -63,7 +63,7 @@ impl Showing {
 }
 
 /// Returns a directory's volume, or `None` if it is on another filesystem.
-pub(crate) fn volume_of(dir: &Dir) -> Result<Option<VolumeId>, PathError> {
+pub fn volume_of(dir: &Dir) -> Result<Option<VolumeId>, PathError> {
     Ok(dir.number("", "user.okapifs.volume")?.map(VolumeId))
 }
 

@@ -4,14 +4,14 @@ use std::pin::pin;
 use std::time::Duration;
 
 use super::{Admin, OutcomeUnknown};
-use crate::host::text::print;
-use crate::wire::admin::{Request, Response};
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_text::print;
 
 /// Mounts normally save their writes well within this time.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// Sends a request that makes a snapshot, for which the mounts must first save their writes.
-pub(crate) async fn request(admin: &Admin, request: Request) -> anyhow::Result<Response> {
+pub async fn request(admin: &Admin, request: Request) -> anyhow::Result<Response> {
     let mut answer = pin!(admin.change(request));
     let status = async {
         tokio::time::sleep(EXPLAIN_AFTER).await;

@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::host::text::{print, when};
-use crate::types::{MonitorRole, Program, ServerDuty, ServerState};
-use crate::wire::admin::{
+use okapifs_protocol::types::{MonitorRole, Program, ServerDuty, ServerState};
+use okapifs_protocol::wire::admin::{
     BalanceStatus, Outlook, RebuildStatus, ServerStatus, Status, any_of, counted, listed,
 };
-use crate::wire::lending::Away;
-use crate::wire::machines::Machine;
-use crate::wire::scan::ScanProgress;
-use crate::wire::servers::Usage;
+use okapifs_protocol::wire::lending::Away;
+use okapifs_protocol::wire::machines::Machine;
+use okapifs_protocol::wire::scan::ScanProgress;
+use okapifs_protocol::wire::servers::Usage;
+use okapifs_text::{print, when};
 
 /// Says how many more failures the cluster survives, counting data and monitors. Without an outlook
 /// it falls back on the stripe counts. `unprotected` lists the volumes without parity.
@@ -97,7 +97,7 @@ fn have(names: &[String]) -> String {
 }
 
 /// Says how far back the history reaches, and how much space it uses.
-pub(crate) fn history(outlook: &Outlook) -> Option<String> {
+pub fn history(outlook: &Outlook) -> Option<String> {
     let since = outlook.volumes.iter().filter_map(|volume| volume.history_since).min()?;
     let kept = outlook.volumes.iter().map(|volume| volume.kept_bytes).sum();
     let since = when::printed(since);
@@ -108,7 +108,7 @@ pub(crate) fn history(outlook: &Outlook) -> Option<String> {
 }
 
 /// Names the members whose upgrade the next compatibility level waits for.
-pub(crate) fn rise(status: &Status) -> Option<String> {
+pub fn rise(status: &Status) -> Option<String> {
     let rise = status.rise.as_ref()?;
     let (ours, members) = (Program::this(), rise.waits_for.join(", "));
     let is_held = |it: &Program| it.release == ours.release && it.level < ours.level;
@@ -122,7 +122,7 @@ pub(crate) fn rise(status: &Status) -> Option<String> {
 }
 
 /// Describes absent servers, fast servers and background work, one line each.
-pub(crate) fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
+pub fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
     let mut lines: Vec<String> =
         outlook.iter().flat_map(|outlook| &outlook.away).map(away).collect();
     if !lines.is_empty() && status.stripes.unreadable > 0 {
@@ -178,7 +178,7 @@ fn fast_servers(status: &Status) -> Option<String> {
 }
 
 /// Describes the progress of each server that is scanning its disk, one line each.
-pub(crate) fn scans(status: &Status) -> impl Iterator<Item = String> {
+pub fn scans(status: &Status) -> impl Iterator<Item = String> {
     status.servers.iter().filter_map(|server| {
         let ScanProgress { stage, done, total, seconds_left } = server.scan()?;
         let left = seconds_left.map(|left| format!(", {} left for these", print::seconds(left)));
@@ -188,7 +188,7 @@ pub(crate) fn scans(status: &Status) -> impl Iterator<Item = String> {
 }
 
 /// Says how long a lent server has been away, and when its shards will be rebuilt elsewhere.
-pub(crate) fn away(Away { name, since, until }: &Away) -> String {
+pub fn away(Away { name, since, until }: &Away) -> String {
     let so_long = when::after_epoch(*since).elapsed().unwrap_or_default().as_secs();
     let until = until.map(|until| format!("; rebuilt elsewhere from {}", when::printed(until)));
     format!("{name} has been away for {}{}", print::seconds(so_long), until.unwrap_or_default())
@@ -215,7 +215,7 @@ fn pace(bytes_per_second: u64, seconds_left: Option<u64>) -> String {
 
 /// Returns a warning if one machine has servers of several failure domains, because one power cut
 /// stops them all.
-pub(crate) fn shared_host(machines: &[Machine<'_>]) -> Option<String> {
+pub fn shared_host(machines: &[Machine<'_>]) -> Option<String> {
     let is_shared = |machine: &&Machine<'_>| {
         let up = machine.servers.iter().filter(|one| one.state == ServerState::Up);
         BTreeSet::from_iter(up.map(|one| &one.domain)).len() > 1
@@ -227,8 +227,8 @@ pub(crate) fn shared_host(machines: &[Machine<'_>]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::machines::samples::{cluster, server};
-    use crate::wire::registry::Registry;
+    use okapifs_protocol::wire::machines::samples::{cluster, server};
+    use okapifs_protocol::wire::registry::Registry;
 
     fn machines(status: &Status) -> Vec<Machine<'_>> {
         static NONE: Registry = Registry { machines: BTreeMap::new(), described: BTreeMap::new() };

@@ -1,11 +1,11 @@
 //! Formats monitors, servers and mounts as tables for `okapifs status` and the list commands.
 
-use crate::host::text::{print, when};
-use crate::types::{MonitorRole, Program, ServerDuty, ServerState, Weight};
-use crate::wire::admin::{ServerStatus, Status, counted};
-use crate::wire::servers::Scrubbed;
+use okapifs_protocol::types::{MonitorRole, Program, ServerDuty, ServerState, Weight};
+use okapifs_protocol::wire::admin::{ServerStatus, Status, counted};
+use okapifs_protocol::wire::servers::Scrubbed;
+use okapifs_text::{print, when};
 
-pub(crate) fn monitors(status: &Status) -> Vec<Vec<String>> {
+pub fn monitors(status: &Status) -> Vec<Vec<String>> {
     let mut rows =
         vec![row(["MONITOR", "NAME", "ADDRESS", "ROLE", "STATE", "APPLIED", "LAG", "PID", "RUNS"])];
     rows.extend(status.monitors.iter().map(|monitor| {
@@ -29,7 +29,7 @@ pub(crate) fn monitors(status: &Status) -> Vec<Vec<String>> {
     rows
 }
 
-pub(crate) fn servers(status: &Status) -> Vec<Vec<String>> {
+pub fn servers(status: &Status) -> Vec<Vec<String>> {
     let mut rows = vec![row([
         "SERVER", "NAME", "ADDRESS", "DOMAIN", "STATE", "DUTY", "USED", "CAPACITY", "DAMAGED",
         "SCRUBBED", "PID", "RUNS",
@@ -87,7 +87,7 @@ fn scrubbed(scrub: &Scrubbed) -> String {
     scrub.ended.map_or_else(|| "not yet".to_owned(), when::printed)
 }
 
-pub(crate) fn clients(status: &Status) -> Vec<Vec<String>> {
+pub fn clients(status: &Status) -> Vec<Vec<String>> {
     let mut rows = vec![row(["MOUNT", "CLIENT", "HOST", "AT", "PID", "RUNS"])];
     rows.extend(status.clients.iter().map(|client| {
         vec![
@@ -102,7 +102,7 @@ pub(crate) fn clients(status: &Status) -> Vec<Vec<String>> {
     rows
 }
 
-pub(crate) fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
+pub fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.map(str::to_owned).to_vec()
 }
 
@@ -146,14 +146,14 @@ fn live_pid(state: ServerState, last_known: Option<u32>) -> String {
     pid(last_known.filter(|_| state != ServerState::Down))
 }
 
-pub(crate) fn pid(pid: Option<u32>) -> String {
+pub fn pid(pid: Option<u32>) -> String {
     pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::machines::samples::server;
+    use okapifs_protocol::wire::machines::samples::server;
 
     #[test]
     fn servers_are_sorted_by_name_and_number() {

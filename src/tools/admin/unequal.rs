@@ -9,10 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::Admin;
-use crate::host::text::print;
-use crate::types::space::raw_room;
-use crate::types::{DiskRoom, ServerDuty, ServerState, StorageClass, VolumeEntry, Weight, Width};
-use crate::wire::admin::{ServerStatus, Status, listed};
+use okapifs_protocol::types::space::raw_room;
+use okapifs_protocol::types::{
+    DiskRoom, ServerDuty, ServerState, StorageClass, VolumeEntry, Weight, Width,
+};
+use okapifs_protocol::wire::admin::{ServerStatus, Status, listed};
+use okapifs_text::print;
 
 /// The advice appears if more than the capacity divided by this is affected.
 const AFFECTED_PART: u64 = 20;
@@ -21,17 +23,17 @@ const NEGLIGIBLE_PART: u64 = 100;
 
 /// The advice for the volumes of one class and width, as docs/reference/json.md describes it.
 #[derive(Debug, Serialize)]
-pub(crate) struct Unequal {
+pub struct Unequal {
     unusable_bytes: u64,
     /// The disk space that can hold only copies, or narrower stripes than the others.
     narrow_bytes: u64,
     /// The disk space to add to each failure domain, after which none is wasted.
     add_bytes: BTreeMap<String, u64>,
-    pub(crate) text: String,
+    pub text: String,
 }
 
 impl Unequal {
-    pub(crate) async fn all(admin: &Admin, status: &Status) -> anyhow::Result<Vec<Self>> {
+    pub async fn all(admin: &Admin, status: &Status) -> anyhow::Result<Vec<Self>> {
         // Monitors that are short of space may answer nothing but the status.
         if status.monitors.iter().any(|monitor| monitor.room != DiskRoom::Enough) {
             return Ok(Vec::new());
@@ -114,8 +116,8 @@ fn capacities(servers: &[ServerStatus], class: StorageClass) -> Option<Vec<(u64,
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{VolumeId, VolumePolicy};
-    use crate::wire::machines::samples::server;
+    use okapifs_protocol::types::{VolumeId, VolumePolicy};
+    use okapifs_protocol::wire::machines::samples::server;
 
     fn servers(gib: &[u64]) -> Vec<ServerStatus> {
         let sized = |(host, gib): (u8, &u64)| ServerStatus {

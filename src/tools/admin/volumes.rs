@@ -3,23 +3,23 @@
 use serde_json::{Value, json};
 
 use super::{Admin, payload};
-use crate::host::text::{print, when};
-use crate::types::Sealing;
-use crate::wire::admin::{VolumeOutlook, VolumeStatus, counted};
-use crate::wire::claims;
-use crate::wire::retention::{Protection, Weakening, time_left};
+use okapifs_protocol::types::Sealing;
+use okapifs_protocol::wire::admin::{VolumeOutlook, VolumeStatus, counted};
+use okapifs_protocol::wire::claims;
+use okapifs_protocol::wire::retention::{Protection, Weakening, time_left};
+use okapifs_text::{print, when};
 
-pub(crate) struct Volume {
-    pub(crate) status: VolumeStatus,
+pub struct Volume {
+    pub status: VolumeStatus,
     /// `None` for a volume that was deleted between the two queries.
-    pub(crate) outlook: Option<VolumeOutlook>,
-    pub(crate) protection: Option<Protection>,
+    pub outlook: Option<VolumeOutlook>,
+    pub protection: Option<Protection>,
     /// The `NAMESPACE/NAME` of its claim in Kubernetes.
-    pub(crate) claim: Option<String>,
+    pub claim: Option<String>,
 }
 
 impl Volume {
-    pub(crate) async fn all(admin: &Admin) -> anyhow::Result<Vec<Self>> {
+    pub async fn all(admin: &Admin) -> anyhow::Result<Vec<Self>> {
         let volumes = admin.volumes().await?;
         let outlooks = admin.outlook(&[]).await?.volumes;
         let of = |id| outlooks.iter().find(|outlook| outlook.id == id).cloned();
@@ -38,7 +38,7 @@ impl Volume {
     }
 
     /// Returns the JSON form that docs/reference/json.md describes.
-    pub(crate) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         let (mut told, outlook) = (json!(self.status), json!(self.outlook));
         for field in [
             "free_bytes",
@@ -67,7 +67,7 @@ impl Volume {
     }
 
     /// Describes its protection: the period, and the pending changes.
-    pub(crate) fn protected(&self) -> String {
+    pub fn protected(&self) -> String {
         let Some(protection) = &self.protection else { return "no".to_owned() };
         let pending = protection.pending.iter();
         let pending =
@@ -75,12 +75,12 @@ impl Volume {
         std::iter::once(counted(protection.days.into(), "day")).chain(pending).collect()
     }
 
-    pub(crate) fn sealing(&self) -> Option<Sealing> {
+    pub fn sealing(&self) -> Option<Sealing> {
         self.outlook.as_ref()?.encrypted
     }
 
     /// Says which parts of the volume are encrypted, and how many stripes still use an old key.
-    pub(crate) fn encryption(&self) -> String {
+    pub fn encryption(&self) -> String {
         let what = match self.sealing() {
             None => "no",
             Some(Sealing::Contents) => "contents",
@@ -93,7 +93,7 @@ impl Volume {
     }
 
     /// Says how many of the configured days the history covers, and how much space it uses.
-    pub(crate) fn history(&self) -> String {
+    pub fn history(&self) -> String {
         let Some(outlook) = &self.outlook else { return "-".to_owned() };
         match (outlook.history_days, outlook.kept_bytes) {
             (0, 0) => "off".to_owned(),

@@ -10,14 +10,14 @@ use std::time::Duration;
 use anyhow::bail;
 
 use super::sample::samples;
-use crate::env::metrics::{Page, escaped};
-use crate::env::system::run_socket::{self, Question};
-use crate::host::config::find::{self, default_run_dir};
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::running;
-use crate::monitor::metrics::LEADER;
-use crate::tools::admin::{Admin, mirrors};
-use crate::types::{Health, ServerState};
+use crate::admin::{Admin, mirrors};
+use okapifs_config::find::{self, default_run_dir};
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::running;
+use okapifs_monitor::metrics::LEADER;
+use okapifs_protocol::types::{Health, ServerState};
+use okapifs_runtime::metrics::{Page, escaped};
+use okapifs_runtime::system::run_socket::{self, Question};
 
 /// How long a process may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ const VOLUMES_MAX: usize = 200;
 
 /// Returns the directories of the local nodes: `chosen` if it is a node directory, or else all
 /// running nodes and the default one.
-pub(crate) fn nodes(chosen: Option<&str>) -> BTreeSet<PathBuf> {
+pub fn nodes(chosen: Option<&str>) -> BTreeSet<PathBuf> {
     let is_node = |dir: &PathBuf| NodeDir::new(dir).is_ok_and(|dir| dir.has_agent());
     match chosen.map(PathBuf::from).filter(is_node) {
         Some(dir) => [dir].into(),
@@ -40,7 +40,7 @@ pub(crate) fn nodes(chosen: Option<&str>) -> BTreeSet<PathBuf> {
 
 /// Returns the metrics page of each process of these nodes, and of each mount that no agent
 /// started.
-pub(crate) async fn pages(nodes: &BTreeSet<PathBuf>) -> Vec<String> {
+pub async fn pages(nodes: &BTreeSet<PathBuf>) -> Vec<String> {
     let (mut pages, mut units) = (Vec::new(), BTreeSet::new());
     for dir in nodes.iter().map(|node| node.join("run")).chain([default_run_dir()]) {
         for pid in run_socket::answering(&dir, Question::Metrics) {
@@ -71,7 +71,7 @@ fn distinct(page: &str, pid: u32, units: &mut BTreeSet<String>) -> String {
 }
 
 /// Returns all metrics as one page for Prometheus.
-pub(crate) async fn all(chosen: Option<&str>) -> anyhow::Result<String> {
+pub async fn all(chosen: Option<&str>) -> anyhow::Result<String> {
     let nodes = nodes(chosen);
     if nodes.len() > 1 {
         let all: Vec<String> = nodes.iter().map(|dir| dir.display().to_string()).collect();

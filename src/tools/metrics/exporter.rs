@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::collect;
-use crate::env::system::files::{PUBLIC, remove_if_exists, write_atomic};
-use crate::host::config::node_dir::NodeDir;
-use crate::host::config::{AgentFile, ConfigFile};
+use okapifs_config::node_dir::NodeDir;
+use okapifs_config::{AgentFile, ConfigFile};
+use okapifs_runtime::system::files::{PUBLIC, remove_if_exists, write_atomic};
 
 /// The shortest pause between two writes of the file.
 const INTERVAL: Duration = Duration::from_secs(15);
@@ -27,7 +27,7 @@ impl Drop for Published {
 }
 
 /// Rewrites the file periodically, and removes it when the future is dropped.
-pub(crate) async fn keep(node: NodeDir, file: PathBuf) {
+pub async fn keep(node: NodeDir, file: PathBuf) {
     let node = node.root().to_string_lossy().into_owned();
     let file = Published(file);
     let mut is_complaining = false;
@@ -49,7 +49,7 @@ pub(crate) async fn keep(node: NodeDir, file: PathBuf) {
 }
 
 /// Removes the file that a killed agent of this node may have left.
-pub(crate) fn remove_left(node: &NodeDir) {
+pub fn remove_left(node: &NodeDir) {
     // An agent that cannot read its configuration writes no file.
     if let Ok((AgentFile { metrics: Some(file), .. }, _)) = AgentFile::in_force(&node.agent(), &[])
     {

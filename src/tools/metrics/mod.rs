@@ -1,6 +1,6 @@
 //! The metrics of this machine's processes: collecting them (`collect`), exporting them to a file
 //! (`exporter`) and parsing them (`sample`). Each process serves its own with `agent::metrics`.
 
-pub(crate) mod collect;
-pub(crate) mod exporter;
-pub(crate) mod sample;
+pub mod collect;
+pub mod exporter;
+pub mod sample;

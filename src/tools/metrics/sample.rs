@@ -3,15 +3,15 @@
 
 /// One sample of a metric.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Sample {
+pub struct Sample {
     /// The metric's name, without the `okapifs_` prefix.
-    pub(crate) name: String,
+    pub name: String,
     pub(crate) labels: Vec<(String, String)>,
-    pub(crate) value: f64,
+    pub value: f64,
 }
 
 impl Sample {
-    pub(crate) fn label(&self, name: &str) -> Option<&str> {
+    pub fn label(&self, name: &str) -> Option<&str> {
         let found = self.labels.iter().find(|(label, _)| label == name);
         found.map(|(_, value)| value.as_str())
     }
@@ -19,7 +19,7 @@ impl Sample {
 
 /// Returns the samples of a page. Lines that cannot be parsed are skipped, because another version
 /// may have written them.
-pub(crate) fn samples(page: &str) -> impl Iterator<Item = Sample> {
+pub fn samples(page: &str) -> impl Iterator<Item = Sample> {
     page.lines().filter_map(sample)
 }
 
@@ -60,7 +60,7 @@ fn quoted(text: &str) -> Option<(String, &str)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::metrics::Page;
+    use okapifs_runtime::metrics::Page;
 
     #[test]
     fn a_metrics_page_parses_back_to_its_samples() {

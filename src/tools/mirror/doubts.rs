@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use bincode::{Decode, Encode};
 
-use crate::tools::survey::diff::{Diff, What};
-use crate::wire::survey::Difference;
+use crate::survey::diff::{Diff, What};
+use okapifs_protocol::wire::survey::Difference;
 
 /// The comparison that a file in the destination must pass to count as up to date.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Encode, Decode)]

@@ -14,9 +14,9 @@ use super::job::Job;
 use super::ledger::Ledger;
 use super::original::Original;
 use super::report::{Loss, Tally};
-use crate::env::system::beneath::PathError;
-use crate::host::text::path::quoted;
-use crate::host::text::print;
+use okapifs_runtime::system::beneath::PathError;
+use okapifs_text::path::quoted;
+use okapifs_text::print;
 
 /// Files from this size on are read one at a time, because a hard disk is slow with many streams.
 const LARGE_BYTES: u64 = 16 << 20;

@@ -3,33 +3,33 @@
 use std::path::{Path, PathBuf};
 
 use super::trouble::{Trouble, Troubled};
-use crate::host::config::find::{self, Cluster};
-use crate::host::text::path::quoted;
+use okapifs_config::find::{self, Cluster};
+use okapifs_text::path::quoted;
 
 #[derive(Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "they are the command's flags")]
-pub(crate) struct Job<'a> {
+pub struct Job<'a> {
     /// Both paths are absolute.
-    pub(crate) source: PathBuf,
-    pub(crate) destination: PathBuf,
+    pub source: PathBuf,
+    pub destination: PathBuf,
     /// As `--cluster`.
-    pub(crate) cluster: Option<&'a str>,
+    pub cluster: Option<&'a str>,
     /// The time between runs, if it changes.
-    pub(crate) every_s: Option<u64>,
+    pub every_s: Option<u64>,
     /// Whether a schedule has started the run. It then never creates a destination.
-    pub(crate) is_scheduled: bool,
-    pub(crate) verify: bool,
-    pub(crate) in_place: bool,
-    pub(crate) new_source: bool,
-    pub(crate) new_destination: bool,
+    pub is_scheduled: bool,
+    pub verify: bool,
+    pub in_place: bool,
+    pub new_source: bool,
+    pub new_destination: bool,
     /// Is called once the source and the destination have passed all checks. It gets the path under
     /// which the mirror was recorded, which may be another path to the same directory.
-    pub(crate) accepted: &'a (dyn Fn(&Path) -> anyhow::Result<()> + Sync),
+    pub accepted: &'a (dyn Fn(&Path) -> anyhow::Result<()> + Sync),
 }
 
 impl Job<'_> {
     /// Returns the cluster, even if the source is not mounted or no longer exists.
-    pub(crate) fn any_cluster(&self) -> anyhow::Result<Cluster> {
+    pub fn any_cluster(&self) -> anyhow::Result<Cluster> {
         let nearest = self.source.ancestors().find(|dir| dir.exists()).unwrap_or(&self.source);
         find::cluster_of(nearest, self.cluster).or_else(|_| find::cluster(self.cluster))
     }

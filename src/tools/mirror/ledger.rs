@@ -12,12 +12,12 @@ use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::destination::{Destination, HOME, Resident};
 use super::doubts::{Check, Doubts};
-use crate::env::system::beneath::PathError;
-use crate::host::text::path::quoted;
-use crate::host::text::print;
-use crate::tools::survey::diff::{Change, What};
-use crate::types::FileKind;
-use crate::wire::survey::Difference;
+use crate::survey::diff::{Change, What};
+use okapifs_protocol::types::FileKind;
+use okapifs_protocol::wire::survey::Difference;
+use okapifs_runtime::system::beneath::PathError;
+use okapifs_text::path::quoted;
+use okapifs_text::print;
 
 /// This many paths of other programs are printed when they are set aside.
 const STRAYS_SHOWN: u64 = 100;

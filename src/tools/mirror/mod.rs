@@ -38,8 +38,8 @@ mod source;
 mod state;
 mod trouble;
 
-pub(crate) use job::Job;
-pub(crate) use record::{forget, is_recorded, unschedule};
+pub use job::Job;
+pub use record::{forget, is_recorded, unschedule};
 pub(crate) use report::{Progress, Report};
 
 use std::path::Path;
@@ -55,17 +55,17 @@ use self::record::Record;
 use self::source::Source;
 use self::state::{Origin, State};
 use self::trouble::Trouble;
-use crate::env::system::beneath::{Dir, PathError};
-use crate::host::config::find;
-use crate::host::text::path::quoted;
-use crate::host::text::print;
-use crate::tools::survey::diff::Diff;
-use crate::tools::survey::view::View;
-use crate::tools::survey::{SnapshotGone, Taken, Tree};
-use crate::wire::metadata::Refusal;
+use crate::survey::diff::Diff;
+use crate::survey::view::View;
+use crate::survey::{SnapshotGone, Taken, Tree};
+use okapifs_config::find;
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_runtime::system::beneath::{Dir, PathError};
+use okapifs_text::path::quoted;
+use okapifs_text::print;
 
 /// Brings a mirror up to date, and tells the monitors how that went.
-pub(crate) fn run(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
+pub fn run(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     let done = attempt(job, progress).map_err(explain_timeout);
     if let Err(error) = &done
         && !error.is::<InUse>()
@@ -81,7 +81,7 @@ pub(crate) fn run(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Repor
 }
 
 /// Returns true if a directory holds a mirror.
-pub(crate) fn exists(destination: &Path) -> bool {
+pub fn exists(destination: &Path) -> bool {
     destination::peek(destination).is_some()
 }
 

@@ -13,7 +13,7 @@ use super::destination::{Destination, HOME};
 use super::doubts::{Check, Rename};
 use super::ledger::Ledger;
 use super::source::Source;
-use crate::env::system::beneath::{PathError, if_there};
+use okapifs_runtime::system::beneath::{PathError, if_there};
 
 /// The renames of a run, in both directions.
 struct Paths<'a> {

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use super::destination::{Destination, HOME};
 use super::job::Job;
-use crate::fuse::MountEntry;
-use crate::host::text::path::quoted;
-use crate::host::text::print::note;
-use crate::tools::survey::Volume;
+use crate::survey::Volume;
+use okapifs_fuse::MountEntry;
+use okapifs_text::path::quoted;
+use okapifs_text::print::note;
 
 pub(super) fn print(
     job: &Job<'_>,

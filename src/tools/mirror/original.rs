@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
-use crate::env::system::beneath::{Dir, PathError};
+use okapifs_runtime::system::beneath::{Dir, PathError};
 
 #[derive(Clone, Copy)]
 pub(super) struct Original<'a> {

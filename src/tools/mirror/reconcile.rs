@@ -21,8 +21,8 @@ use super::ledger::Ledger;
 use super::report::{Loss, Progress, Report, Tally};
 use super::source::Source;
 use super::trouble::Trouble;
-use crate::env::system::beneath::{PathError, if_missing};
-use crate::env::system::side_by_side::{each_side_by_side, side_by_side};
+use okapifs_runtime::system::beneath::{PathError, if_missing};
+use okapifs_runtime::system::side_by_side::{each_side_by_side, side_by_side};
 
 pub(super) struct Reconciler<'a, 'b> {
     source: &'a Source<'b>,

@@ -14,16 +14,16 @@ use super::doubts::Check;
 use super::job::Job;
 use super::state::State;
 use super::trouble::Trouble;
-use crate::env::system::beneath::Dir;
-use crate::env::system::node;
-use crate::host::config::find::Cluster;
-use crate::host::text::path::{quoted, unquoted};
-use crate::host::text::print;
-use crate::tools::admin::{self, Admin, payload};
-use crate::tools::survey::Tree;
-use crate::wire::admin::{Request, Response};
-use crate::wire::metadata::Refusal;
-use crate::wire::mirrors::{self, Mirror, OF_ANOTHER_MACHINE, TEXT_BYTES_MAX};
+use crate::admin::{self, Admin, payload};
+use crate::survey::Tree;
+use okapifs_config::find::Cluster;
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::mirrors::{self, Mirror, OF_ANOTHER_MACHINE, TEXT_BYTES_MAX};
+use okapifs_runtime::system::beneath::Dir;
+use okapifs_runtime::system::node;
+use okapifs_text::path::{quoted, unquoted};
+use okapifs_text::print;
 
 /// Stands for the encrypted names at the end of a source's path.
 const HIDDEN: &str = "...";
@@ -145,11 +145,7 @@ pub(super) fn failure(job: &Job<'_>, trouble: Trouble) -> anyhow::Result<()> {
 }
 
 /// Returns true if this machine has recorded a mirror with these paths. Touches neither path.
-pub(crate) async fn is_recorded(
-    admin: &Admin,
-    source: &Path,
-    destination: &Path,
-) -> anyhow::Result<bool> {
+pub async fn is_recorded(admin: &Admin, source: &Path, destination: &Path) -> anyhow::Result<bool> {
     let mut own = own(admin).await?;
     own.retain(|mirror| is_of(mirror, source));
     Ok(find(&own, destination, None).is_some())
@@ -165,7 +161,7 @@ pub(super) fn neighbours(job: &Job<'_>) -> Vec<PathBuf> {
 
 /// Records that the mirror at a destination of this machine has no schedule, and is never overdue.
 /// Returns its earlier record.
-pub(crate) fn unschedule(cluster: &Cluster, destination: &Path) -> anyhow::Result<Option<Mirror>> {
+pub fn unschedule(cluster: &Cluster, destination: &Path) -> anyhow::Result<Option<Mirror>> {
     admin::run(cluster, async |admin| {
         let own = own(admin).await?;
         // The disk may hang, so its ID is read only if the path is unknown.
@@ -180,7 +176,7 @@ pub(crate) fn unschedule(cluster: &Cluster, destination: &Path) -> anyhow::Resul
 
 /// Removes the record of a mirror, which releases its base. Returns the record, and whether it
 /// belongs to this machine.
-pub(crate) fn forget(cluster: &Cluster, id: u32) -> anyhow::Result<(Mirror, bool)> {
+pub fn forget(cluster: &Cluster, id: u32) -> anyhow::Result<(Mirror, bool)> {
     admin::run(cluster, async |admin| {
         let mirror = with_id(admin, id)
             .await?

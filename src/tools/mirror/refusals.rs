@@ -10,10 +10,10 @@ use super::destination::{HOME, is_content, peek};
 use super::job::Job;
 use super::state::Origin;
 use super::trouble::Trouble;
-use crate::env::system::beneath::Dir;
-use crate::host::text::path::quoted;
-use crate::tools::survey::Tree;
-use crate::types::{Ino, VolumeId};
+use crate::survey::Tree;
+use okapifs_protocol::types::{Ino, VolumeId};
+use okapifs_runtime::system::beneath::Dir;
+use okapifs_text::path::quoted;
 
 /// The directories below which people mount removable disks.
 const MOUNT_PLACES: [&str; 3] = ["/mnt", "/media", "/run/media"];

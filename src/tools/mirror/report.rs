@@ -9,10 +9,10 @@ use parking_lot::Mutex;
 
 use super::destination::HOME;
 use super::trouble::{Trouble, Troubled};
-use crate::env::system::beneath::PathError;
-use crate::host::text::path::quoted;
-use crate::host::text::print;
-use crate::wire::admin::counted;
+use okapifs_protocol::wire::admin::counted;
+use okapifs_runtime::system::beneath::PathError;
+use okapifs_text::path::quoted;
+use okapifs_text::print;
 
 /// This many failures are printed. A full disk can cause millions.
 const FAILURES_SHOWN: u64 = 100;
@@ -52,7 +52,7 @@ impl Loss {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Report {
+pub struct Report {
     pub(super) checked: u64,
     pub(super) copied: u64,
     pub(super) bytes: u64,
@@ -65,7 +65,7 @@ pub(crate) struct Report {
     losses: BTreeMap<Loss, (u64, Vec<String>)>,
     pub(super) has_skipped_home: bool,
     /// Whether the snapshot was taken without the unsaved writes of a connected mount.
-    pub(crate) lacks_writes: bool,
+    pub lacks_writes: bool,
 }
 
 impl Report {

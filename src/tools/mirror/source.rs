@@ -13,12 +13,12 @@ use rustix::io::Errno;
 
 use super::original::Original;
 use super::trouble::Trouble;
-use crate::env::system::beneath::{Dir, PathError};
-use crate::tools::survey::diff::{self, Diff, Renames};
-use crate::tools::survey::view::{State, View};
-use crate::tools::survey::{SnapshotGone, Tree, Volume};
-use crate::types::{Ino, VolumeId};
-use crate::wire::survey::INODE_ATTRIBUTE;
+use crate::survey::diff::{self, Diff, Renames};
+use crate::survey::view::{State, View};
+use crate::survey::{SnapshotGone, Tree, Volume};
+use okapifs_protocol::types::{Ino, VolumeId};
+use okapifs_protocol::wire::survey::INODE_ATTRIBUTE;
+use okapifs_runtime::system::beneath::{Dir, PathError};
 
 #[derive(Debug, thiserror::Error)]
 #[error("the encrypted volume is locked; see `okapifs status`")]

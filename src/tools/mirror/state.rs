@@ -15,9 +15,9 @@ use bincode::{Decode, Encode};
 use crc_fast::{CrcAlgorithm, checksum};
 
 use super::doubts::{Doubt, Doubts};
-use crate::env::random::{Random, SystemRandom};
-use crate::types::{ClusterId, Ino, OpSeq};
-use crate::wire::{decode_unbounded, encode_unbounded};
+use okapifs_protocol::types::{ClusterId, Ino, OpSeq};
+use okapifs_protocol::wire::{decode_unbounded, encode_unbounded};
+use okapifs_runtime::random::{Random, SystemRandom};
 
 const HEADER: &[u8] = b"OKAPIMIR\x01";
 
@@ -109,8 +109,8 @@ fn crc(bytes: &[u8]) -> [u8; 4] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tools::mirror::doubts::Check;
-    use crate::wire::formats::{check, formats};
+    use crate::mirror::doubts::Check;
+    use okapifs_protocol::wire::formats::{check, formats};
 
     #[test]
     fn formats_of_a_mirrors_state_are_those_of_their_level() {
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn a_recovered_source_does_not_continue_its_mirror() {
         let at = |op| Origin { cluster: ClusterId(7), top: Ino(8), op: OpSeq(op) };
-        let recovered = crate::types::Incarnation(1).first_number().unwrap();
+        let recovered = okapifs_protocol::types::Incarnation(1).first_number().unwrap();
         assert_eq!([10, 8, recovered].map(|op| at(9).leads_to(at(op))), [true, false, false]);
     }
 }

@@ -5,8 +5,8 @@
 
 use std::fmt::{self, Display};
 
-use crate::tools::survey::SnapshotGone;
-use crate::wire::admin::counted;
+use crate::survey::SnapshotGone;
+use okapifs_protocol::wire::admin::counted;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Trouble {

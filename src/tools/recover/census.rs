@@ -8,22 +8,23 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::{Local, OpenStore, RecoverError, Site};
-use crate::crypto::{Authority, Credentials, Role};
-use crate::env::system::lock::{DirLock, LockError};
-use crate::env::system::recovery::{AskError, Contact, compare};
-use crate::env::system::{credentials, disk};
-use crate::env::task;
-use crate::monitor::migrations::Rule;
-use crate::monitor::namespace::records::{MonitorState, Origin, Recovery};
-use crate::monitor::namespace::{query, recovery};
-use crate::monitor::raft::Raft;
-use crate::monitor::raft::offline;
-use crate::monitor::store::memory::MemoryStore;
-use crate::monitor::store::{Batch, Store, StoreError};
-use crate::server::backup::file;
-use crate::server::backup::reporter::Reporter;
-use crate::types::{OpSeq, Position, SignedNotice, Timestamp};
-use crate::wire::recovery::{Report, Request, Response, Roster, State};
+use okapifs_monitor::migrations::Rule;
+use okapifs_monitor::namespace::records::{MonitorState, Origin, Recovery};
+use okapifs_monitor::namespace::{query, recovery};
+use okapifs_monitor::raft::Raft;
+use okapifs_monitor::raft::offline;
+use okapifs_monitor::store::memory::MemoryStore;
+use okapifs_monitor::store::{Batch, Store, StoreError};
+use okapifs_protocol::crypto::{Authority, Credentials, Role};
+use okapifs_protocol::types::{OpSeq, Position, SignedNotice, Timestamp};
+use okapifs_protocol::wire::recovery::{Report, Request, Response, Roster, State};
+use okapifs_runtime::net::credentials;
+use okapifs_runtime::net::recovery::{AskError, Contact, compare};
+use okapifs_runtime::system::disk;
+use okapifs_runtime::system::lock::{DirLock, LockError};
+use okapifs_runtime::task;
+use okapifs_server::backup::file;
+use okapifs_server::backup::reporter::Reporter;
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -34,8 +35,8 @@ const CENSUS_TIMEOUT: Duration = Duration::from_secs(3600);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(crate) struct Census {
-    pub(crate) sources: Vec<Source>,
+pub struct Census {
+    pub sources: Vec<Source>,
     /// The reports of all members that were reached, without their states.
     pub(super) reports: Vec<Report>,
     /// The notices of all recoveries and attempts that are known.
@@ -45,17 +46,17 @@ pub(crate) struct Census {
     /// Every address at which a member may be.
     pub(super) addresses: BTreeSet<(Role, String)>,
     /// A sentence for each local directory that cannot be read.
-    pub(crate) problems: Vec<String>,
+    pub problems: Vec<String>,
 }
 
 /// A state from which the cluster could be recovered.
-pub(crate) struct Source {
+pub struct Source {
     /// The name of the member that has this state, followed by the file's path if it is not the
     /// server's current backup.
-    pub(crate) name: String,
-    pub(crate) place: Place,
+    pub name: String,
+    pub place: Place,
     /// When a backup got its last change.
-    pub(crate) time: Option<Timestamp>,
+    pub time: Option<Timestamp>,
     pub(super) roster: MemoryStore,
     pub(super) position: Position,
     pub(super) state: OpSeq,
@@ -63,7 +64,7 @@ pub(crate) struct Source {
 }
 
 #[derive(Clone)]
-pub(crate) enum Place {
+pub enum Place {
     LocalMonitor(Local),
     LocalBackup { reporter: Arc<Reporter>, end: u64 },
     RemoteBackup { address: String, end: u64 },
@@ -108,13 +109,13 @@ impl Source {
     }
 
     /// Returns the number of the last change if this source is a server's backup.
-    pub(crate) fn backup_state(&self) -> Option<OpSeq> {
+    pub fn backup_state(&self) -> Option<OpSeq> {
         matches!(self.place, Place::LocalBackup { .. } | Place::RemoteBackup { .. })
             .then_some(self.state)
     }
 
     /// `host:port` of the monitors that were members in this state.
-    pub(crate) fn monitors(&self) -> Result<Vec<String>, StoreError> {
+    pub fn monitors(&self) -> Result<Vec<String>, StoreError> {
         let monitors = query::monitors(&self.roster)?.into_iter().map(|(_, monitor)| monitor);
         let members = monitors
             .filter(|one| one.state != MonitorState::Gone && !one.profile.address.is_empty());
@@ -124,7 +125,7 @@ impl Source {
 
 impl Census {
     /// Surveys all reachable members, without changing any of them.
-    pub(crate) async fn take(site: &Site) -> Result<Self, RecoverError> {
+    pub async fn take(site: &Site) -> Result<Self, RecoverError> {
         let mut census = Self { notices: site.notices.clone(), ..Self::default() };
         census.addresses.extend(site.addresses.iter().cloned());
         for monitor in &site.monitors {
@@ -183,7 +184,7 @@ impl Census {
     }
 
     /// Returns true if any state knows a member of this role and name, even a removed one.
-    pub(crate) fn is_taken(&self, role: Role, name: &str) -> Result<bool, StoreError> {
+    pub fn is_taken(&self, role: Role, name: &str) -> Result<bool, StoreError> {
         for Source { roster, .. } in &self.sources {
             let is_monitor = role == Role::Monitor
                 && query::monitors(roster)?.iter().any(|(_, one)| one.name == name);
@@ -303,7 +304,7 @@ async fn report_of_monitor(monitor: &Local, open_store: &OpenStore) -> Result<Re
 }
 
 /// Returns the certificate authority that a local monitor holds, if the monitor can be read.
-pub(crate) async fn authority_of(monitor: &Local, open_store: &OpenStore) -> Option<Authority> {
+pub async fn authority_of(monitor: &Local, open_store: &OpenStore) -> Option<Authority> {
     let State::Monitor { roster, .. } =
         report_of_monitor(monitor, open_store).await.ok()?.states.pop()?
     else {
@@ -315,7 +316,7 @@ pub(crate) async fn authority_of(monitor: &Local, open_store: &OpenStore) -> Opt
 }
 
 /// Shows the notice to all members that can be reached. The new monitor tells the others later.
-pub(crate) async fn retire(site: &Site, census: &Census, signed: &SignedNotice) {
+pub async fn retire(site: &Site, census: &Census, signed: &SignedNotice) {
     let mut shown = Vec::new();
     for (role, address) in &census.addresses {
         shown.push(compare(

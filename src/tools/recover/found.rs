@@ -6,39 +6,39 @@ use std::time::Duration;
 
 use super::census::{CONNECT_TIMEOUT, Place, Source};
 use super::{Census, Plan, RecoverError, Site};
-use crate::crypto::seal::SealKey;
-use crate::crypto::{Credentials, Role};
-use crate::env::system::credentials;
-use crate::env::system::lock::DirLock;
-use crate::env::system::recovery::{AskError, Contact};
-use crate::monitor::founding::MemberKey;
-use crate::monitor::namespace::query;
-use crate::monitor::namespace::recovery::{Refounding, refound};
-use crate::monitor::raft::offline;
-use crate::monitor::store::{Batch, Read, Store, prefix_end};
-use crate::types::{MonitorId, Program, ServerId, SignedNotice, TicketKey};
-use crate::wire::backup::Change;
-use crate::wire::peers::Profile;
-use crate::wire::recovery::{Request, Response};
+use okapifs_monitor::founding::MemberKey;
+use okapifs_monitor::namespace::query;
+use okapifs_monitor::namespace::recovery::{Refounding, refound};
+use okapifs_monitor::raft::offline;
+use okapifs_monitor::store::{Batch, Read, Store, prefix_end};
+use okapifs_protocol::crypto::seal::SealKey;
+use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::{MonitorId, Program, ServerId, SignedNotice, TicketKey};
+use okapifs_protocol::wire::backup::Change;
+use okapifs_protocol::wire::peers::Profile;
+use okapifs_protocol::wire::recovery::{Request, Response};
+use okapifs_runtime::net::credentials;
+use okapifs_runtime::net::recovery::{AskError, Contact};
+use okapifs_runtime::system::lock::DirLock;
 
 /// How long a server may take to send a part of its backup.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The new monitor, and what the operator has decided.
-pub(crate) struct Founder<'a> {
-    pub(crate) name: &'a str,
+pub struct Founder<'a> {
+    pub name: &'a str,
     /// The monitor's directory, which exists and is empty.
-    pub(crate) home: &'a Path,
+    pub home: &'a Path,
     /// The other members on its machine.
-    pub(crate) neighbours: &'a [MemberKey],
-    pub(crate) lost: BTreeSet<ServerId>,
+    pub neighbours: &'a [MemberKey],
+    pub lost: BTreeSet<ServerId>,
     /// Called with the number of bytes copied so far, and the total if it is known.
-    pub(crate) progress: &'a (dyn Fn(u64, Option<u64>) + Sync),
+    pub progress: &'a (dyn Fn(u64, Option<u64>) + Sync),
 }
 
 /// Writes the monitor's certificate, store and log, and returns its ID. The caller writes its
 /// configuration last, so a directory that is not finished never starts.
-pub(crate) async fn found(
+pub async fn found(
     site: &Site,
     (census, plan): (&Census, &Plan<'_>),
     signed: &SignedNotice,

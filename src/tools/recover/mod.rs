@@ -22,45 +22,45 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub(crate) use self::census::{Census, Place, authority_of, retire};
-pub(crate) use self::found::{Founder, found};
-pub(crate) use self::plan::{Plan, SilentMachine};
-use crate::crypto::{Authority, AuthorityError, Credentials, CredentialsError, Role};
-use crate::env::system::lock::LockError;
-use crate::env::system::recovery::AskError;
-use crate::monitor::raft::RaftError;
-use crate::monitor::store::{Store, StoreError};
-use crate::types::{SignedNotice, Timestamp};
-use crate::wire::admin::listed;
-use crate::wire::recovery::OPERATOR;
+pub use self::census::{Census, Place, authority_of, retire};
+pub use self::found::{Founder, found};
+pub use self::plan::{Plan, SilentMachine};
+use okapifs_monitor::raft::RaftError;
+use okapifs_monitor::store::{Store, StoreError};
+use okapifs_protocol::crypto::{Authority, AuthorityError, Credentials, CredentialsError, Role};
+use okapifs_protocol::types::{SignedNotice, Timestamp};
+use okapifs_protocol::wire::admin::listed;
+use okapifs_protocol::wire::recovery::OPERATOR;
+use okapifs_runtime::net::recovery::AskError;
+use okapifs_runtime::system::lock::LockError;
 
 /// Opens the store of the monitor in that directory.
-pub(crate) type OpenStore = Arc<dyn Fn(&Path) -> Result<Arc<dyn Store>, StoreError> + Send + Sync>;
+pub type OpenStore = Arc<dyn Fn(&Path) -> Result<Arc<dyn Store>, StoreError> + Send + Sync>;
 
 /// A monitor or server whose directory is on this machine.
 #[derive(Clone, Debug)]
-pub(crate) struct Local {
-    pub(crate) name: String,
-    pub(crate) home: PathBuf,
-    pub(crate) address: String,
+pub struct Local {
+    pub name: String,
+    pub home: PathBuf,
+    pub address: String,
 }
 
 /// The machine on which the recovery runs.
-pub(crate) struct Site {
-    pub(crate) authority: Authority,
+pub struct Site {
+    pub authority: Authority,
     /// From [`operator`].
-    pub(crate) credentials: Credentials,
-    pub(crate) monitors: Vec<Local>,
-    pub(crate) servers: Vec<Local>,
+    pub credentials: Credentials,
+    pub monitors: Vec<Local>,
+    pub servers: Vec<Local>,
     /// The possible addresses of other members. Each state that is found adds more addresses.
-    pub(crate) addresses: Vec<(Role, String)>,
+    pub addresses: Vec<(Role, String)>,
     /// The notices of earlier attempts and recoveries that are recorded on this machine.
-    pub(crate) notices: Vec<SignedNotice>,
-    pub(crate) open_store: OpenStore,
+    pub notices: Vec<SignedNotice>,
+    pub open_store: OpenStore,
 }
 
 /// Issues the certificate with which a recovery reads the states of other members.
-pub(crate) fn operator(authority: &Authority, now: Timestamp) -> Result<Credentials, RecoverError> {
+pub fn operator(authority: &Authority, now: Timestamp) -> Result<Credentials, RecoverError> {
     let issued = authority.issue(Role::Monitor, OPERATOR, now)?;
     let credentials =
         Credentials::from_pem(authority.cert_pem(), &issued.cert_pem, &issued.key_pem)?;
@@ -69,7 +69,7 @@ pub(crate) fn operator(authority: &Authority, now: Timestamp) -> Result<Credenti
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RecoverError {
+pub enum RecoverError {
     #[error(
         "the cluster needs no recovery, because a majority of its monitors is intact ({}): start them, and use `okapifs monitor replace` for those that are lost",
         listed(.0)

@@ -8,53 +8,53 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::RecoverError;
 use super::census::{Census, Place, Source};
-use crate::env::random::Random;
-use crate::monitor::namespace::records::MonitorState;
-use crate::monitor::namespace::{query, recovery};
-use crate::monitor::raft::certain_voters;
-use crate::types::{
+use okapifs_monitor::namespace::records::MonitorState;
+use okapifs_monitor::namespace::{query, recovery};
+use okapifs_monitor::raft::certain_voters;
+use okapifs_protocol::types::{
     ClusterId, Incarnation, Ino, OpSeq, RecoveryNotice, ServerId, StorageClass, Timestamp,
 };
-use crate::wire::machines::{host, machine_names};
-use crate::wire::recovery::Report;
+use okapifs_protocol::wire::machines::{host, machine_names};
+use okapifs_protocol::wire::recovery::Report;
+use okapifs_runtime::random::Random;
 
 /// The new incarnation lies up to this far above the highest known one.
 const STEP_MAX: u64 = 4096;
 
-pub(crate) struct Plan<'a> {
-    pub(crate) source: &'a Source,
+pub struct Plan<'a> {
+    pub source: &'a Source,
     /// The servers that have seen changes which this state lacks, and which are older than the
     /// usual ten seconds.
-    pub(crate) ahead: Vec<&'a str>,
+    pub ahead: Vec<&'a str>,
     /// The servers that have deleted shards which this state may need.
-    pub(crate) have_deleted: Vec<&'a str>,
+    pub have_deleted: Vec<&'a str>,
     /// The other machines on which no member has answered.
-    pub(crate) silent: Vec<SilentMachine>,
+    pub silent: Vec<SilentMachine>,
     /// The monitors and servers that were not reached, by name.
-    pub(crate) absent: BTreeMap<String, Absent>,
+    pub absent: BTreeMap<String, Absent>,
     /// True if a fast server is among them.
-    pub(crate) lacks_fast_server: bool,
+    pub lacks_fast_server: bool,
     /// True if the master key was ever saved. `None` if there are no encrypted volumes.
-    pub(crate) is_key_saved: Option<bool>,
+    pub is_key_saved: Option<bool>,
     /// The latest known change in the chosen state's branch of the history.
     pub(super) accepted: OpSeq,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Absent {
-    pub(crate) host: String,
+pub struct Absent {
+    pub host: String,
     /// `None` for a monitor.
-    pub(crate) server: Option<ServerId>,
+    pub server: Option<ServerId>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct SilentMachine {
-    pub(crate) name: String,
-    pub(crate) host: String,
+pub struct SilentMachine {
+    pub name: String,
+    pub host: String,
 }
 
 impl SilentMachine {
-    pub(crate) fn is_called(&self, name: &str) -> bool {
+    pub fn is_called(&self, name: &str) -> bool {
         self.name == name || self.host == name
     }
 }
@@ -62,7 +62,7 @@ impl SilentMachine {
 impl<'a> Plan<'a> {
     /// Plans a recovery. `from` names the state that the operator has chosen, and `here` lists this
     /// machine's hosts.
-    pub(crate) fn new(
+    pub fn new(
         census: &'a Census,
         from: Option<&str>,
         here: &[&str],
@@ -115,12 +115,12 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether more may be lost than the last few seconds.
-    pub(crate) fn is_older(&self) -> bool {
+    pub fn is_older(&self) -> bool {
         !self.ahead.is_empty() || !self.have_deleted.is_empty()
     }
 
     /// Returns the absent servers that this name selects: one server, or all on one machine.
-    pub(crate) fn servers_called(&self, name: &str) -> BTreeSet<ServerId> {
+    pub fn servers_called(&self, name: &str) -> BTreeSet<ServerId> {
         let machine = self.silent.iter().find(|machine| machine.is_called(name));
         let host = machine.map_or(name, |machine| &machine.host);
         let named =
@@ -131,7 +131,7 @@ impl<'a> Plan<'a> {
 
 impl Census {
     /// Returns a notice that retires every group which this census has heard of.
-    pub(crate) fn notice(
+    pub fn notice(
         &self,
         (cluster, monitor): (ClusterId, &str),
         time: Timestamp,

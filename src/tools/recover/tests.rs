@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use super::census::Source;
 use super::*;
-use crate::env::sim::SeededRandom;
-use crate::monitor::namespace::records::Recovery;
-use crate::monitor::store::memory::MemoryStore;
-use crate::types::{ClusterId, Incarnation, OpSeq, Position};
-use crate::wire::recovery::Report;
+use okapifs_monitor::namespace::records::Recovery;
+use okapifs_monitor::store::memory::MemoryStore;
+use okapifs_protocol::types::{ClusterId, Incarnation, OpSeq, Position};
+use okapifs_protocol::wire::recovery::Report;
+use okapifs_runtime::sim::SeededRandom;
 
 fn op(incarnation: Incarnation, count: u64) -> OpSeq {
     OpSeq(incarnation.first_number().unwrap() + count)

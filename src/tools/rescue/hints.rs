@@ -22,7 +22,7 @@ use std::path::Path;
 use super::output::Output;
 use super::stripes::Stripes;
 use super::{BLOCK, LOCKED, RescueError, Run};
-use crate::types::{Ino, StripeId, StripePiece};
+use okapifs_protocol::types::{Ino, StripeId, StripePiece};
 
 /// Returns each inode's runs in these stripes, disjoint and in ascending order. Where pieces
 /// overlap, the newest wins.

@@ -10,13 +10,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::{RescueError, Watch};
-use crate::env::system::beneath::{Dir, PathError, by_descriptor};
-use crate::env::system::disk::SystemDisk;
-use crate::monitor::store::disk::DiskStore;
-use crate::monitor::store::{Batch, Read, Store};
-use crate::server::backup::file::{PATH, Reader};
-use crate::types::{ClusterId, Timestamp};
-use crate::wire::backup::Mark;
+use okapifs_monitor::store::disk::DiskStore;
+use okapifs_monitor::store::{Batch, Read, Store};
+use okapifs_protocol::types::{ClusterId, Timestamp};
+use okapifs_protocol::wire::backup::Mark;
+use okapifs_runtime::system::beneath::{Dir, PathError, by_descriptor};
+use okapifs_runtime::system::disk::SystemDisk;
+use okapifs_server::backup::file::{PATH, Reader};
 
 /// A metadata backup, up to its last complete state.
 #[derive(Clone, Debug)]

@@ -31,19 +31,19 @@ use std::path::{Path, PathBuf};
 use self::metadata::Backup;
 use self::output::Output;
 use self::stripes::Stripes;
-use crate::crypto::volume::MasterKey;
-use crate::env::system::beneath::Dir;
-use crate::monitor::store::StoreError;
-use crate::server::store::offline_scan::is_server_dir;
-use crate::types::limits::BLOCK;
-use crate::types::{ClusterId, Extent, StripeId, Timestamp};
+use okapifs_monitor::store::StoreError;
+use okapifs_protocol::crypto::volume::MasterKey;
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{ClusterId, Extent, StripeId, Timestamp};
+use okapifs_runtime::system::beneath::Dir;
+use okapifs_server::store::offline_scan::is_server_dir;
 
 /// The message for encrypted data when no key was given.
 const LOCKED: &str = "encrypted, and left out: pass the file from `okapifs key save` with --key";
 
 /// The inputs and the destination of a rescue.
 #[derive(Clone, Debug)]
-pub(crate) struct Request {
+pub struct Request {
     /// Server directories, or node directories that contain them.
     pub shards: Vec<PathBuf>,
     /// The source of the file names.
@@ -56,7 +56,7 @@ pub(crate) struct Request {
 
 /// The source of the file names and other metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Metadata {
+pub enum Metadata {
     /// The newest backup in the directories of the servers.
     Newest,
     /// The backup in this file.
@@ -66,7 +66,7 @@ pub(crate) enum Metadata {
 }
 
 /// Receives reports of a rescue's progress and problems.
-pub(crate) trait Watch {
+pub trait Watch {
     /// Reports the start of a phase, with its total size in bytes if known.
     fn begins(&self, what: &str, bytes: Option<u64>);
     /// Reports that this many more bytes are done.
@@ -77,7 +77,7 @@ pub(crate) trait Watch {
 
 /// The result of a rescue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Summary {
+pub struct Summary {
     /// The time of the backup that was used, or `None` without a backup.
     pub as_of: Option<Timestamp>,
     /// Regular files.
@@ -98,14 +98,14 @@ pub(crate) struct Summary {
 
 impl Summary {
     /// Returns true if everything was restored exactly.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.incomplete == 0 && self.lacking == 0
     }
 }
 
 /// An error that prevents a rescue from starting or finishing.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RescueError {
+pub enum RescueError {
     /// The path is not a server directory, and does not contain one.
     #[error(
         "{} is not a server's directory and contains none: a server's directory has `shards` and `packs`",
@@ -193,7 +193,7 @@ impl From<Extent> for Run {
 ///
 /// [`RescueError`], when the rescue cannot start or continue. Missing data is not an error, and is
 /// reported in the [`Summary`].
-pub(crate) fn rescue(request: &Request, watch: &dyn Watch) -> Result<Summary, RescueError> {
+pub fn rescue(request: &Request, watch: &dyn Watch) -> Result<Summary, RescueError> {
     watch.begins("looking for shards", None);
     let dirs = server_dirs(&request.shards)?;
     let stripes = Stripes::scan(&dirs, request.key.clone().map(|(_, key)| key), watch)?;

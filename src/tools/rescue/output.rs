@@ -26,10 +26,10 @@ use rustix::io::Errno;
 
 use super::stripes::Stripes;
 use super::{BLOCK, RescueError, Run, Summary, Watch};
-use crate::env::system::beneath::Dir;
-use crate::env::system::copy::{is_allowed, set_mode};
-use crate::env::system::files::PUBLIC;
-use crate::types::limits::NAME_MAX;
+use okapifs_protocol::types::limits::NAME_MAX;
+use okapifs_runtime::system::beneath::Dir;
+use okapifs_runtime::system::copy::{is_allowed, set_mode};
+use okapifs_runtime::system::files::PUBLIC;
 
 /// The suffix of the companion file that lists a file's missing ranges.
 const INCOMPLETE: &str = ".incomplete";

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use quick_cache::sync::Cache;
 
 use super::{BLOCK, RescueError, Run, Watch};
-use crate::codec::erasure;
-use crate::crypto::volume::MasterKey;
-use crate::crypto::volume::stripe::StripeKey;
-use crate::server::store::offline_scan::{FoundShard, OpenShard, scan};
-use crate::server::store::opened::keep_open;
-use crate::types::sealed::TAG_BYTES;
-use crate::types::{ClusterId, Seal, ShardIndex, StripeId, StripePiece, Width};
+use okapifs_protocol::codec::erasure;
+use okapifs_protocol::crypto::volume::MasterKey;
+use okapifs_protocol::crypto::volume::stripe::StripeKey;
+use okapifs_protocol::types::sealed::TAG_BYTES;
+use okapifs_protocol::types::{ClusterId, Seal, ShardIndex, StripeId, StripePiece, Width};
+use okapifs_server::store::offline_scan::{FoundShard, OpenShard, scan};
+use okapifs_server::store::opened::keep_open;
 
 /// How many stripes are kept open. Files that were written together share a stripe.
 const OPEN_MAX: usize = 64;

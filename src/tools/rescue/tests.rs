@@ -7,13 +7,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::*;
-use crate::codec::shard::{StripeIdent, build};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::env::system::disk::SystemDisk;
-use crate::server::store::Store;
-use crate::types::{Codec, Incarnation, Ino, ShardIndex, StripePiece, Width};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::codec::shard::{StripeIdent, build};
+use okapifs_protocol::types::{Codec, Incarnation, Ino, ShardIndex, StripePiece, Width};
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
+use okapifs_runtime::system::disk::SystemDisk;
+use okapifs_server::store::Store;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(9);
 const WIDTH: Width = Width { data: 2, parity: 1 };

@@ -22,14 +22,14 @@ use rustix::fs::{
 use super::metadata::Backup;
 use super::output::Output;
 use super::{LOCKED, RescueError, Run, hints};
-use crate::crypto::volume::names::NameKey;
-use crate::env::system::beneath::{Dir, by_descriptor};
-use crate::env::system::copy::set_mode;
-use crate::monitor::namespace::backup::{self, Xattrs};
-use crate::monitor::namespace::query;
-use crate::monitor::namespace::records::Inode;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{FileKind, Ino, Sealing, Timestamp, sealed};
+use okapifs_monitor::namespace::backup::{self, Xattrs};
+use okapifs_monitor::namespace::query;
+use okapifs_monitor::namespace::records::Inode;
+use okapifs_monitor::store::{Read, StoreError};
+use okapifs_protocol::crypto::volume::names::NameKey;
+use okapifs_protocol::types::{FileKind, Ino, Sealing, Timestamp, sealed};
+use okapifs_runtime::system::beneath::{Dir, by_descriptor};
+use okapifs_runtime::system::copy::set_mode;
 
 /// Writes the whole tree.
 pub(super) fn restore(backup: &Backup, output: &mut Output<'_>) -> Result<(), RescueError> {

@@ -25,9 +25,9 @@ use super::report::{Tally, explained};
 use super::stat::Stat;
 use super::tree::Node;
 use super::{Error, Progress, Watcher};
-use crate::env::system::beneath::{Dir, PathError, hidden_name, if_there};
-use crate::env::system::copy::{copy_rights, copy_times, is_allowed, set_mode};
-use crate::env::system::side_by_side::each_side_by_side;
+use okapifs_runtime::system::beneath::{Dir, PathError, hidden_name, if_there};
+use okapifs_runtime::system::copy::{copy_rights, copy_times, is_allowed, set_mode};
+use okapifs_runtime::system::side_by_side::each_side_by_side;
 
 /// Applies a plan below `base`. If `top` is a new directory, it gets its name only once it is full.
 pub(super) fn apply(

@@ -12,8 +12,8 @@ use rustix::fs::OFlags;
 
 use super::snapshots::if_shown;
 use super::stat::Stat;
-use crate::env::system::beneath::{Dir, PathError};
-use crate::env::system::copy::xattrs;
+use okapifs_runtime::system::beneath::{Dir, PathError};
+use okapifs_runtime::system::copy::xattrs;
 
 /// The real inode number and the version of its content, as `INODE.VERSION`.
 const VERSION: &str = "user.okapifs.version";
@@ -44,7 +44,7 @@ pub(super) enum Difference {
 }
 
 /// Returns true if a name in two directories leads to different versions of a file.
-pub(crate) fn is_changed(one: &Dir, other: &Dir, path: &Path) -> Result<bool, PathError> {
+pub fn is_changed(one: &Dir, other: &Dir, path: &Path) -> Result<bool, PathError> {
     let (a, b) = (one.metadata(path)?.into(), other.metadata(path)?.into());
     let sides = (Side { dir: one, path, stat: &a }, Side { dir: other, path, stat: &b });
     Ok(difference(sides.0, sides.1)? > Difference::Time)

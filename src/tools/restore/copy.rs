@@ -16,8 +16,8 @@ use rustix::io::Errno;
 use super::POLL_INTERVAL;
 use super::compare::Side;
 use super::stat::Stat;
-use crate::env::system::beneath::{Dir, PathError};
-use crate::env::system::copy::{copy_rights, copy_times, is_allowed};
+use okapifs_runtime::system::beneath::{Dir, PathError};
+use okapifs_runtime::system::copy::{copy_rights, copy_times, is_allowed};
 
 /// Space in a quota may stay reserved for this long after a mount has used or freed it.
 pub(super) const QUOTA_DELAY: Duration = Duration::from_secs(5);

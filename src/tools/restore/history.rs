@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use super::place::{Open, Place};
 use super::report::printable;
 use super::snapshots::{VOLUME, if_shown};
-use crate::env::system::beneath::PathError;
+use okapifs_runtime::system::beneath::PathError;
 
 /// The observed state of the history at a path.
 #[derive(Debug)]
-pub(crate) enum History {
+pub enum History {
     /// `dir` is the nearest existing directory.
     On {
         dir: PathBuf,

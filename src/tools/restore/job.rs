@@ -19,8 +19,8 @@ use super::stat::Stat;
 use super::tree::{Source, Tree};
 use super::versions::{before_last_burst, versions};
 use super::{Error, Watcher};
-use crate::env::system::beneath::{Dir, if_there};
-use crate::env::system::mount_sync::sync_mount;
+use okapifs_runtime::system::beneath::{Dir, if_there};
+use okapifs_runtime::system::mount_sync::sync_mount;
 
 /// `rm -r` may have been half done when a snapshot was made. So a removed directory is completed
 /// from earlier snapshots, until going back by this period finds no more files.
@@ -35,7 +35,7 @@ const WITHOUT_OWNER: &str =
 
 /// Which version is wanted.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum When<'a> {
+pub enum When<'a> {
     /// The version before the last burst of writing, or before the removal.
     Before,
     At(SystemTime),
@@ -46,7 +46,7 @@ impl<'a> When<'a> {
     /// Returns the time `at`, unless it was typed as the name of an automatic snapshot that shows
     /// the path. If two snapshots are from the same second, the times in their names select other
     /// versions than theirs.
-    pub(crate) fn typed(text: &'a str, at: SystemTime, path: &Path, open: Open<'_>) -> Self {
+    pub fn typed(text: &'a str, at: SystemTime, path: &Path, open: Open<'_>) -> Self {
         match Place::in_snapshot(path, text, open) {
             Ok((_, snapshot)) if snapshot.is_automatic() => Self::Snapshot(text),
             _ => Self::At(at),
@@ -63,7 +63,7 @@ enum Origin {
 }
 
 /// A restore that is planned and has changed nothing yet.
-pub(crate) struct Job {
+pub struct Job {
     path: PathBuf,
     kind: Kind,
     made: (SystemTime, SystemTime),
@@ -87,7 +87,7 @@ struct TreeJob {
 
 impl Job {
     /// Plans the restore of an absolute path.
-    pub(crate) fn new(
+    pub fn new(
         path: &Path,
         (when, mode): (When<'_>, Mode),
         open: Open<'_>,
@@ -153,7 +153,7 @@ impl Job {
     }
 
     /// Reports what [`Self::run`] would do.
-    pub(crate) fn dry_run(self) -> Report {
+    pub fn dry_run(self) -> Report {
         let (mut tally, mut planned) = (Tally::default(), Vec::new());
         match &self.work {
             Work::File(..) => {
@@ -177,7 +177,7 @@ impl Job {
     }
 
     /// Restores as much as possible. The report lists the rest.
-    pub(crate) fn run(self, watcher: Watcher<'_>) -> Result<Report, Error> {
+    pub fn run(self, watcher: Watcher<'_>) -> Result<Report, Error> {
         let mut tally = Tally::default();
         match self.work {
             Work::File(place, snapshot) => tally = replace(&place, &snapshot, watcher)?,

@@ -24,15 +24,15 @@ mod tree;
 mod undo;
 mod versions;
 
-pub(crate) use compare::is_changed;
-pub(crate) use job::{Job, When};
-pub(crate) use place::Place;
-pub(crate) use plan::Mode;
-pub(crate) use report::{Report, printable};
-pub(crate) use retention::retention;
-pub(crate) use snapshots::{Snapshot, if_shown, removed_from};
-pub(crate) use undo::Undo;
-pub(crate) use versions::{Version, versions};
+pub use compare::is_changed;
+pub use job::{Job, When};
+pub use place::Place;
+pub use plan::Mode;
+pub use report::{Report, printable};
+pub use retention::retention;
+pub use snapshots::{Snapshot, if_shown, removed_from};
+pub use undo::Undo;
+pub use versions::{Version, versions};
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -41,14 +41,14 @@ use std::time::Duration;
 
 use self::history::History;
 use self::place::Open;
-use crate::env::system::beneath::PathError;
+use okapifs_runtime::system::beneath::PathError;
 
 /// How often a wait checks whether it has been interrupted.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a path has no history, or cannot be restored at all.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     #[error("{}: {}", printable(&.0.path), report::explained(&.0.error))]
     Io(#[from] PathError),
     #[error("no snapshot that you may read shows {}: {history}", printable(path))]
@@ -97,7 +97,7 @@ impl Error {
 
 /// The progress of a long restore.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Progress {
+pub enum Progress {
     Waiting,
     Scanned { files: usize },
     Compared { done: usize, all: usize },
@@ -119,10 +119,10 @@ impl fmt::Display for Progress {
 
 /// Lets the caller follow and interrupt a long restore.
 #[derive(Clone, Copy)]
-pub(crate) struct Watcher<'a> {
-    pub(crate) progress: &'a (dyn Fn(Progress) + Sync),
+pub struct Watcher<'a> {
+    pub progress: &'a (dyn Fn(Progress) + Sync),
     /// Becomes true when the restore should stop.
-    pub(crate) is_ended: &'a AtomicBool,
+    pub is_ended: &'a AtomicBool,
 }
 
 impl Watcher<'_> {

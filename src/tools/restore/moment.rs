@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use super::place::{Place, way_to};
 use super::snapshots::{Snapshot, snapshots_of};
 use super::stat::Stat;
-use crate::env::system::beneath::{PathError, if_there};
+use okapifs_runtime::system::beneath::{PathError, if_there};
 
 /// A time, and the snapshots around it.
 #[derive(Clone, Debug)]

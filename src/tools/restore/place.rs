@@ -8,24 +8,20 @@ use std::path::{Path, PathBuf};
 use super::Error;
 use super::snapshots::{Snapshot, VOLUME, if_shown};
 use super::stat::Stat;
-use crate::env::system::beneath::{Dir, PathError, if_there};
+use okapifs_runtime::system::beneath::{Dir, PathError, if_there};
 
 /// Opens a directory by its absolute path, and so decides where paths may lead.
 pub(crate) type Open<'a> = &'a dyn Fn(&Path) -> Result<Dir, PathError>;
 
 /// A path, split into an existing directory and the rest.
-pub(crate) struct Place {
-    pub(crate) dir: Dir,
-    pub(crate) below: PathBuf,
+pub struct Place {
+    pub dir: Dir,
+    pub below: PathBuf,
 }
 
 impl Place {
     /// Finds a path in the snapshot of that name.
-    pub(crate) fn in_snapshot(
-        path: &Path,
-        name: &str,
-        open: Open<'_>,
-    ) -> Result<(Self, Snapshot), Error> {
+    pub fn in_snapshot(path: &Path, name: &str, open: Open<'_>) -> Result<(Self, Snapshot), Error> {
         for place in Self::all(path, open)?.into_iter().rev() {
             if let Some(snapshot) = Snapshot::named(&place.dir, name)?
                 && if_shown(place.stat(Some(&snapshot)))?.flatten().is_some()

@@ -14,7 +14,7 @@ use super::compare::{Difference, difference};
 use super::stat::Stat;
 use super::tree::{Node, Tree};
 use super::{Error, Progress, Watcher};
-use crate::env::system::side_by_side::each_side_by_side;
+use okapifs_runtime::system::side_by_side::each_side_by_side;
 
 const LOST: &str = "it changed after that time, and no snapshot shows it as it was then; try another time from `okapifs history`";
 const VOLUME_GONE: &str = "it was a volume, which has been moved or removed since; if `okapifs volume list` shows it, restore it there";
@@ -23,7 +23,7 @@ const VOLUME_NEW: &str =
 
 /// The treatment of files that were changed or created after the requested time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Mode {
+pub enum Mode {
     /// Changed and new files are kept. Only missing files are restored.
     Missing,
     /// Changed files are reverted, and new files are removed.

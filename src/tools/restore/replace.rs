@@ -18,7 +18,7 @@ use super::snapshots::{Snapshot, if_shown, snapshots_of};
 use super::stat::Stat;
 use super::undo::wait_for_history;
 use super::{Error, Watcher};
-use crate::env::system::beneath::{Dir, PathError, hidden_name, if_there};
+use okapifs_runtime::system::beneath::{Dir, PathError, hidden_name, if_there};
 
 /// Replaces the file at a place with the version that a snapshot shows.
 pub(super) fn replace(

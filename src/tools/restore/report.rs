@@ -9,8 +9,8 @@ use std::time::SystemTime;
 use rustix::io::Errno;
 use serde_json::json;
 
-use crate::env::clock::{local, timestamp};
-use crate::wire::admin::counted;
+use okapifs_protocol::wire::admin::counted;
+use okapifs_runtime::clock::{local, timestamp};
 
 /// The counts and failures of a restore.
 #[derive(Default, Debug)]
@@ -50,7 +50,7 @@ pub(super) enum Kind {
 
 /// The outcome of restoring one path.
 #[derive(Debug)]
-pub(crate) struct Report {
+pub struct Report {
     pub(super) path: PathBuf,
     pub(super) kind: Kind,
     /// The times of the oldest and the latest snapshot that the restore uses.
@@ -62,17 +62,17 @@ pub(crate) struct Report {
 
 impl Report {
     /// Returns a line for each path that was not restored, with the reason.
-    pub(crate) fn failures(&self) -> impl Iterator<Item = String> {
+    pub fn failures(&self) -> impl Iterator<Item = String> {
         self.tally.failures.iter().map(|(path, why)| format!("{}: {why}", printable(path)))
     }
 
     /// Returns a line for each change of a dry run.
-    pub(crate) fn planned(&self) -> impl Iterator<Item = String> {
+    pub fn planned(&self) -> impl Iterator<Item = String> {
         self.planned.iter().flatten().map(|(verb, path)| format!("{verb} {}", printable(path)))
     }
 
     /// Returns the report in the JSON format that `docs/reference/json.md` describes.
-    pub(crate) fn json(&self) -> serde_json::Value {
+    pub fn json(&self) -> serde_json::Value {
         let Tally { files, removed, changed, kept, failures, .. } = &self.tally;
         let failed = failures
             .iter()
@@ -172,7 +172,7 @@ pub(super) fn explained(error: &io::Error) -> String {
 }
 
 /// Formats a path with its control characters escaped, so that a name cannot forge a line.
-pub(crate) fn printable(path: &Path) -> String {
+pub fn printable(path: &Path) -> String {
     let escaped = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.into() };
     path.to_string_lossy().chars().map(escaped).collect()
 }

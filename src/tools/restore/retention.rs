@@ -1,10 +1,10 @@
 //! Describes how long a file or directory will stay restorable, for display before it is deleted.
 
-use crate::wire::admin::counted;
+use okapifs_protocol::wire::admin::counted;
 
 /// Describes how long a file or directory stays restorable if it has been unchanged for `stood_s`
 /// seconds. `days` is the length of the volume's history, if known.
-pub(crate) fn retention(days: Option<u64>, is_directory: bool, stood_s: i64) -> String {
+pub fn retention(days: Option<u64>, is_directory: bool, stood_s: i64) -> String {
     let days = match days {
         None => return "it is not known whether it can be restored".to_owned(),
         Some(0) => {

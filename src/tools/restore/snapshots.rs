@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::io::Errno;
 
-use crate::env::system::beneath::{Dir, PathError, if_there};
-use crate::types::limits::SNAPDIR;
+use okapifs_protocol::types::limits::SNAPDIR;
+use okapifs_runtime::system::beneath::{Dir, PathError, if_there};
 
 /// The extended attribute with a snapshot's creation time, in seconds since 1970.
 const MADE: &str = "user.okapifs.made";
@@ -18,10 +18,10 @@ const MADE: &str = "user.okapifs.made";
 pub(super) const VOLUME: &str = "user.okapifs.volume";
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Snapshot {
-    pub(crate) name: String,
+pub struct Snapshot {
+    pub name: String,
     /// Rounded down to a second.
-    pub(crate) made: SystemTime,
+    pub made: SystemTime,
     /// This mount's name for `.snapshot`.
     snapdir: String,
 }
@@ -40,12 +40,12 @@ impl Snapshot {
     }
 
     /// Returns the relative path from a directory to this snapshot's version of `below`.
-    pub(crate) fn way_to(&self, below: impl AsRef<Path>) -> PathBuf {
+    pub fn way_to(&self, below: impl AsRef<Path>) -> PathBuf {
         Path::new(&self.snapdir).join(&self.name).join(below)
     }
 
     /// Returns true if this snapshot is part of the volume's automatic history.
-    pub(crate) fn is_automatic(&self) -> bool {
+    pub fn is_automatic(&self) -> bool {
         self.name.starts_with(|c: char| c.is_ascii_digit())
     }
 }
@@ -56,7 +56,7 @@ fn snapdir(dir: &Dir) -> Result<String, PathError> {
 }
 
 /// Returns `None` for a path that does not exist, or that this user may not see.
-pub(crate) fn if_shown<T>(found: Result<T, PathError>) -> Result<Option<T>, PathError> {
+pub fn if_shown<T>(found: Result<T, PathError>) -> Result<Option<T>, PathError> {
     match found {
         Err(error) if error.is(Errno::ACCESS) => Ok(None),
         found => if_there(found),
@@ -76,7 +76,7 @@ pub(super) fn snapshots_of(dir: &Dir) -> Result<Vec<Snapshot>, PathError> {
 }
 
 /// Returns the names that a directory no longer has, each with the latest snapshot that shows it.
-pub(crate) fn removed_from(dir: &Dir) -> Result<BTreeMap<OsString, Snapshot>, PathError> {
+pub fn removed_from(dir: &Dir) -> Result<BTreeMap<OsString, Snapshot>, PathError> {
     let changed = |dir: &Dir| dir.metadata("").map(|found| (found.ctime(), found.ctime_nsec()));
     let present: HashSet<OsString> = dir.names()?.into_iter().map(|(name, _)| name).collect();
     let (mut removed, mut listed) = (BTreeMap::new(), HashSet::new());

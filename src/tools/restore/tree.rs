@@ -13,8 +13,8 @@ use super::report::explained;
 use super::snapshots::VOLUME;
 use super::stat::Stat;
 use super::{Error, Progress, Watcher};
-use crate::env::system::beneath::{Dir, PathError, if_there};
-use crate::env::system::side_by_side::side_by_side;
+use okapifs_runtime::system::beneath::{Dir, PathError, if_there};
+use okapifs_runtime::system::side_by_side::side_by_side;
 
 /// The directory from which a tree's paths start.
 pub(super) struct Source {

@@ -12,10 +12,10 @@ use serde_json::json;
 use super::job::Job;
 use super::snapshots::{Snapshot, VOLUME, snapshots_of};
 use super::{Error, Progress, Watcher};
-use crate::env::clock::{Clock, SystemClock, local};
-use crate::env::random::{Random, SystemRandom};
-use crate::env::system::beneath::Dir;
-use crate::types::Ino;
+use okapifs_protocol::types::Ino;
+use okapifs_runtime::clock::{Clock, SystemClock, local};
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::system::beneath::Dir;
 
 /// The history makes a snapshot before a change if the latest one is this old, rounded up.
 const SNAPSHOT_EVERY: Duration = Duration::from_secs(11);
@@ -25,7 +25,7 @@ const SNAPSHOT_EVERY: Duration = Duration::from_secs(11);
 pub(crate) type TakeSnapshot<'a> = &'a dyn Fn(Ino, &str) -> Result<(), String>;
 
 /// Records how to undo the rollbacks of one command.
-pub(crate) struct Undo {
+pub struct Undo {
     name: String,
     /// The volumes whose present state is already secured, by device and volume number.
     volumes: BTreeSet<(u64, u64)>,
@@ -36,14 +36,14 @@ pub(crate) struct Undo {
 }
 
 impl Undo {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         let now = jiff::Zoned::now().strftime("%Y%m%d-%H%M%S").to_string();
         let name = format!("before-rollback-{now}-{:04x}", SystemRandom.u128() as u16);
         Self { name, volumes: BTreeSet::new(), has_snapshot: false, history_at: None }
     }
 
     /// Secures the present state of every volume that a rollback covers, if it changes anything.
-    pub(crate) fn secure(
+    pub fn secure(
         &mut self,
         job: &Job,
         take: TakeSnapshot<'_>,
@@ -74,7 +74,7 @@ impl Undo {
     }
 
     /// Says how to undo the rollback, if anything was changed.
-    pub(crate) fn advice(&self) -> Option<String> {
+    pub fn advice(&self) -> Option<String> {
         let name = &self.name;
         let by_history = self.history_at.map(|at| {
             let at = local(UNIX_EPOCH + Duration::from_secs(at.cast_unsigned()));
@@ -90,7 +90,7 @@ impl Undo {
     }
 
     /// Returns the undo point in the JSON format that `docs/reference/json.md` describes.
-    pub(crate) fn json(&self) -> serde_json::Value {
+    pub fn json(&self) -> serde_json::Value {
         match (self.history_at, self.has_snapshot) {
             (Some(at), _) => json!({ "at": at }),
             (None, true) => json!({ "snapshot": self.name }),

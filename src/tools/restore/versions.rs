@@ -12,8 +12,8 @@ use super::compare::{Difference, Side, difference};
 use super::place::{Open, Place};
 use super::snapshots::{Snapshot, if_shown, snapshots_of};
 use super::stat::Stat;
-use crate::env::clock::timestamp;
-use crate::env::system::beneath::PathError;
+use okapifs_runtime::clock::timestamp;
+use okapifs_runtime::system::beneath::PathError;
 
 /// A version is complete if a snapshot shows it this long after its last write. That is the ten
 /// seconds between snapshots, less the two that rounding can take from them.
@@ -25,13 +25,13 @@ const COMMITS_PER_SAVE: u64 = 2;
 
 /// A state that a file was in for a while. Each snapshot of a directory is a version of it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Version {
+pub struct Version {
     /// The latest snapshot that shows this version, or `None` for the present version.
-    pub(crate) snapshot: Option<Snapshot>,
+    pub snapshot: Option<Snapshot>,
     /// The path at which this version can be read.
-    pub(crate) path: PathBuf,
+    pub path: PathBuf,
     /// The earliest whole second for which `restore --at` picks it.
-    pub(crate) since: SystemTime,
+    pub since: SystemTime,
     /// Its attributes when it was first seen.
     first: Stat,
     /// Its attributes in `snapshot`.
@@ -40,16 +40,16 @@ pub(crate) struct Version {
 }
 
 impl Version {
-    pub(crate) fn is_directory(&self) -> bool {
+    pub fn is_directory(&self) -> bool {
         self.last.is_dir()
     }
 
-    pub(crate) fn size(&self) -> u64 {
+    pub fn size(&self) -> u64 {
         self.last.size
     }
 
     /// Returns the version in the JSON format that `docs/reference/json.md` describes.
-    pub(crate) fn json(&self) -> serde_json::Value {
+    pub fn json(&self) -> serde_json::Value {
         serde_json::json!({
             "snapshot": self.snapshot.as_ref().map(|snapshot| &snapshot.name),
             "path": self.path.to_string_lossy(),
@@ -61,7 +61,7 @@ impl Version {
 }
 
 /// Returns all versions of a path, the oldest first, from the nearest directory that has old ones.
-pub(crate) fn versions(path: &Path, open: Open<'_>) -> Result<(Place, Vec<Version>), Error> {
+pub fn versions(path: &Path, open: Open<'_>) -> Result<(Place, Vec<Version>), Error> {
     let mut places = Place::all(path, open)?;
     // A directory's own snapshots do not show an earlier directory with its name.
     if places.len() > 1 && places[0].below.as_os_str().is_empty() {

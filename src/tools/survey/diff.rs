@@ -13,22 +13,22 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use super::view::{State, View};
-use crate::tools::admin::unexpected;
-use crate::types::{FileKind, Ino, VolumeId};
-use crate::wire::survey::{Difference, Name, Node, Row, Survey};
+use crate::admin::unexpected;
+use okapifs_protocol::types::{FileKind, Ino, VolumeId};
+use okapifs_protocol::wire::survey::{Difference, Name, Node, Row, Survey};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Change {
+pub struct Change {
     /// The path in the later view. For a removed file, this is where the renames of its
     /// directories would have taken it.
-    pub(crate) path: PathBuf,
-    pub(crate) what: What,
-    pub(crate) node: Node,
+    pub path: PathBuf,
+    pub what: What,
+    pub node: Node,
 }
 
 /// The changes of one path are listed in this order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum What {
+pub enum What {
     Removed { from: PathBuf },
     Renamed { from: PathBuf },
     Created,
@@ -36,18 +36,18 @@ pub(crate) enum What {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Diff {
+pub struct Diff {
     /// Sorted by path.
-    pub(crate) changes: Vec<Change>,
+    pub changes: Vec<Change>,
     /// The volumes that have no snapshot in one of the views. Anything below them may have changed.
-    pub(crate) unknown: Vec<PathBuf>,
+    pub unknown: Vec<PathBuf>,
     /// Where removed volumes were. Their files are gone too, but are not listed.
-    pub(crate) unlisted: Vec<PathBuf>,
+    pub unlisted: Vec<PathBuf>,
 }
 
 /// How renames are reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Renames {
+pub enum Renames {
     Detect,
     /// As the removal and the creation of everything that moved.
     SpellOut,
@@ -74,7 +74,7 @@ struct Comparison<'a, 'b> {
 }
 
 /// Compares two views. `progress` gets the number of changes that were found so far.
-pub(crate) fn compare<'b>(
+pub fn compare<'b>(
     (from, to): (&mut View<'b>, &mut View<'b>),
     renames: Renames,
     progress: &dyn Fn(usize),

@@ -1,15 +1,15 @@
 //! Finds out what changed in a tree and what takes its space, without walking it through the
 //! kernel.
 //!
-//! The monitors do the reading, in [surveys](crate::wire::survey) that a [`Tree`] sends through its
+//! The monitors do the reading, in [surveys](okapifs_protocol::wire::survey) that a [`Tree`] sends through its
 //! mount. A [`View`] is the tree at one moment, with one snapshot for each of its
 //! volumes. [`diff`] compares two views, [`moment`] finds the view for a name or a time, and
 //! [`usage`] adds up sizes.
 
-pub(crate) mod diff;
-pub(crate) mod moment;
-pub(crate) mod usage;
-pub(crate) mod view;
+pub mod diff;
+pub mod moment;
+pub mod usage;
+pub mod view;
 
 use std::path::PathBuf;
 
@@ -18,18 +18,18 @@ use data_encoding::HEXLOWER;
 use rustix::io::Errno;
 
 use self::view::{State, View};
-use crate::env::random::{Random, SystemRandom};
-use crate::env::system::beneath::Dir;
-use crate::host::config::find::Cluster;
-use crate::host::text::path::quoted;
-use crate::host::text::print;
-use crate::tools::admin;
-use crate::types::{Ino, Timestamp, VolumeId};
-use crate::wire::admin::{Request, Response};
-use crate::wire::mirrors::{self, STALLED, TEMPORARY};
-use crate::wire::queries::SnapshotEntry;
-use crate::wire::survey::{ATTRIBUTE, Cursor, PAGE_BYTES_MAX, Page, Row, Step, Survey};
-use crate::wire::{decode, encode};
+use crate::admin;
+use okapifs_config::find::Cluster;
+use okapifs_protocol::types::{Ino, Timestamp, VolumeId};
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::mirrors::{self, STALLED, TEMPORARY};
+use okapifs_protocol::wire::queries::SnapshotEntry;
+use okapifs_protocol::wire::survey::{ATTRIBUTE, Cursor, PAGE_BYTES_MAX, Page, Row, Step, Survey};
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::system::beneath::Dir;
+use okapifs_text::path::quoted;
+use okapifs_text::print;
 
 /// Marks the error of a survey whose snapshot no longer exists.
 #[derive(Debug, thiserror::Error)]
@@ -39,14 +39,14 @@ use crate::wire::{decode, encode};
 pub(crate) struct SnapshotGone;
 
 /// A new temporary snapshot.
-pub(crate) struct Taken {
-    pub(crate) name: String,
+pub struct Taken {
+    pub name: String,
     /// Whether a connected mount may have failed to save its writes for it.
     pub(crate) lacks_writes: bool,
 }
 
 /// A directory on a mount, with everything below it.
-pub(crate) struct Tree {
+pub struct Tree {
     /// Open for reading, because extended attributes cannot be read from a mere handle.
     pub(crate) dir: Dir,
     pub(crate) top: Ino,
@@ -56,7 +56,7 @@ pub(crate) struct Tree {
 
 /// A volume that holds a part of a tree.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Volume {
+pub struct Volume {
     pub(crate) id: VolumeId,
     /// The volume that contains its directory.
     within: VolumeId,
@@ -66,7 +66,7 @@ pub(crate) struct Volume {
 }
 
 impl Tree {
-    pub(crate) fn new(dir: &Dir) -> anyhow::Result<Self> {
+    pub fn new(dir: &Dir) -> anyhow::Result<Self> {
         let shown = quoted(&dir.path_of(""));
         let (top, volume) =
             (dir.number("", "user.okapifs.ino")?, dir.number("", "user.okapifs.volume")?);
@@ -131,7 +131,7 @@ impl Tree {
     }
 
     /// Returns the volumes that the tree has now.
-    pub(crate) fn volumes(&self) -> anyhow::Result<Vec<Volume>> {
+    pub fn volumes(&self) -> anyhow::Result<Vec<Volume>> {
         let volume = |row| match row {
             Row::Volume { volume: id, within, created, is_encrypted } => {
                 Ok(Volume { id, within, created, is_encrypted })
@@ -158,7 +158,7 @@ impl Tree {
     }
 
     /// Creates a temporary snapshot of all its volumes, and warns of writes that it may lack.
-    pub(crate) fn take_snapshot(&self, cluster: &Cluster, purpose: &str) -> anyhow::Result<Taken> {
+    pub fn take_snapshot(&self, cluster: &Cluster, purpose: &str) -> anyhow::Result<Taken> {
         // A leader of 0.4.0 takes a name with 16 digits for an older mirror's, and waits for it.
         let name = format!("{TEMPORARY}{purpose}-{:018x}", SystemRandom.u128() >> 56);
         let request = mirrors::Request::Snapshot { directory: self.top, name: name.clone() };

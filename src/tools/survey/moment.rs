@@ -9,11 +9,11 @@ use std::os::unix::fs::MetadataExt;
 use super::diff::{Renames, compare};
 use super::view::{State, View};
 use super::{Tree, Volume};
-use crate::types::Timestamp;
+use okapifs_protocol::types::Timestamp;
 
 /// Returns the view with the snapshot of that name, or `None` if the tree's own volume has none. A
 /// nested volume without such a snapshot is shown at the same time.
-pub(crate) fn named<'a>(
+pub fn named<'a>(
     tree: &'a Tree,
     volumes: &[Volume],
     name: &str,
@@ -29,11 +29,7 @@ pub(crate) fn named<'a>(
 }
 
 /// Returns a view that is no later than that time. It is earlier if history has been thinned out.
-pub(crate) fn at<'a>(
-    tree: &'a Tree,
-    volumes: &[Volume],
-    time: Timestamp,
-) -> anyhow::Result<View<'a>> {
+pub fn at<'a>(tree: &'a Tree, volumes: &[Volume], time: Timestamp) -> anyhow::Result<View<'a>> {
     let part = |volume: &Volume| anyhow::Ok((*volume, state_at(tree, *volume, time)?));
     Ok(View::new(tree, volumes.iter().map(part).collect::<Result<Vec<_>, _>>()?))
 }

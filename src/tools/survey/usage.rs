@@ -8,18 +8,18 @@ use std::path::PathBuf;
 use anyhow::ensure;
 
 use super::Tree;
-use crate::env::system::beneath::Dir;
-use crate::tools::admin::unexpected;
-use crate::types::Ino;
-use crate::wire::survey::{Cursor, Row, Step, Survey, Total};
+use crate::admin::unexpected;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::survey::{Cursor, Row, Step, Survey, Total};
+use okapifs_runtime::system::beneath::Dir;
 
 /// The space that a tree uses. It is approximate while files change, and clones count in full.
 #[derive(Debug)]
-pub(crate) struct Usage {
+pub struct Usage {
     /// Each directory down to the requested depth, with everything below it. The paths are
     /// relative and sorted, so the first one is empty and stands for the whole tree.
-    pub(crate) directories: Vec<(PathBuf, Total)>,
-    pub(crate) users: BTreeMap<u32, Total>,
+    pub directories: Vec<(PathBuf, Total)>,
+    pub users: BTreeMap<u32, Total>,
 }
 
 /// A directory that is listed.
@@ -43,7 +43,7 @@ struct Tally {
 
 impl Usage {
     /// Measures a tree. `go_on` gets the number of files so far, and returns false to give up.
-    pub(crate) fn of(dir: &Dir, depth: usize, go_on: &dyn Fn(u64) -> bool) -> anyhow::Result<Self> {
+    pub fn of(dir: &Dir, depth: usize, go_on: &dyn Fn(u64) -> bool) -> anyhow::Result<Self> {
         let tree = Tree::new(dir)?;
         let top = tree.top;
         let mut tally = Tally::new(top, depth);

@@ -11,12 +11,12 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 
 use super::{Tree, Volume};
-use crate::env::system::beneath::Dir;
-use crate::tools::admin::unexpected;
-use crate::types::limits::SNAPDIR;
-use crate::types::{FileKind, Ino, VolumeId};
-use crate::wire::queries::{SnapshotEntry, SnapshotId};
-use crate::wire::survey::{Name, Row, Survey};
+use crate::admin::unexpected;
+use okapifs_protocol::types::limits::SNAPDIR;
+use okapifs_protocol::types::{FileKind, Ino, VolumeId};
+use okapifs_protocol::wire::queries::{SnapshotEntry, SnapshotId};
+use okapifs_protocol::wire::survey::{Name, Row, Survey};
+use okapifs_runtime::system::beneath::Dir;
 
 /// The state of one volume at the time of a view.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ pub(crate) enum State {
     Live,
 }
 
-pub(crate) struct View<'a> {
+pub struct View<'a> {
     pub(super) tree: &'a Tree,
     pub(super) volumes: BTreeMap<VolumeId, (Volume, State)>,
     /// The directories that were looked up; `None` for one that is not in the tree.
@@ -60,7 +60,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns the snapshot of the tree's own volume.
-    pub(crate) fn own(&self) -> Option<&SnapshotEntry> {
+    pub fn own(&self) -> Option<&SnapshotEntry> {
         match self.state(self.tree.volume) {
             State::Snapshot(snapshot) => Some(snapshot),
             _ => None,

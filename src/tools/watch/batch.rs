@@ -8,9 +8,9 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::types::Ino;
-use crate::wire::feed::{Change, Kind};
-use crate::wire::path::{Component, joined};
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::feed::{Change, Kind};
+use okapifs_protocol::wire::path::{Component, joined};
 
 const QUIET_TIME: Duration = Duration::from_millis(1200);
 const DELAY_MAX: Duration = Duration::from_secs(10);
@@ -149,7 +149,7 @@ impl Batch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{SessionId, Timestamp};
+    use okapifs_protocol::types::{SessionId, Timestamp};
 
     /// A directory's inode number is its name's length. Only those named `new` are from this boot.
     fn path(text: &str) -> Vec<Component> {

@@ -20,18 +20,18 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::Watcher;
 use super::batch::{Batch, NewDirs, Touch};
-use crate::env::clock::{Clock, SystemClock, timestamp};
-use crate::env::system::beneath::{Dir, PathError, by_descriptor};
-use crate::host::text::path::quoted;
-use crate::host::text::print;
-use crate::types::Ino;
-use crate::wire::feed::{Polled, TOUCH_ATTRIBUTE};
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::feed::{Polled, TOUCH_ATTRIBUTE};
+use okapifs_runtime::clock::{Clock, SystemClock, timestamp};
+use okapifs_runtime::system::beneath::{Dir, PathError, by_descriptor};
+use okapifs_text::path::quoted;
+use okapifs_text::print;
 
 const WALK_INTERVAL: Duration = Duration::from_secs(60);
 /// A ctime comes from the writer's clock, and from before the commit.
 const CTIME_MARGIN_SECONDS: i64 = 600;
 
-pub(crate) struct Notifier {
+pub struct Notifier {
     watcher: Watcher,
     batch: Batch,
     new_dirs: NewDirs,
@@ -45,7 +45,7 @@ pub(crate) struct Notifier {
 }
 
 impl Notifier {
-    pub(crate) fn new(watcher: Watcher) -> anyhow::Result<Self> {
+    pub fn new(watcher: Watcher) -> anyhow::Result<Self> {
         let now = SystemClock::new().now().seconds;
         let mut notifier = Self {
             watcher,
@@ -62,7 +62,7 @@ impl Notifier {
     }
 
     /// Waits for the next poll, and raises the events that are due.
-    pub(crate) fn step(&mut self) -> anyhow::Result<()> {
+    pub fn step(&mut self) -> anyhow::Result<()> {
         self.poll()?;
         if self.watcher.is_failing {
             return Ok(());

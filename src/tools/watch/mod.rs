@@ -1,10 +1,10 @@
-//! Follows the [change feed](crate::wire::feed) of a directory through its mount.
+//! Follows the [change feed](okapifs_protocol::wire::feed) of a directory through its mount.
 //!
 //! [`inotify`] turns the changes into events for this machine's programs, in the [`batch`]es and
 //! the order that those programs need.
 
 mod batch;
-pub(crate) mod inotify;
+pub mod inotify;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -13,19 +13,19 @@ use anyhow::{Context, bail, ensure};
 use data_encoding::HEXLOWER;
 use rustix::io::Errno;
 
-use crate::env::system::beneath::Dir;
-use crate::host::text::path::quoted;
-use crate::host::text::print;
-use crate::tools::survey::Tree;
-use crate::types::{ClusterId, Ino};
-use crate::wire::feed::{ATTRIBUTE, Cursor, Polled};
-use crate::wire::survey::PAGE_BYTES_MAX;
-use crate::wire::{decode, encode};
+use crate::survey::Tree;
+use okapifs_protocol::types::{ClusterId, Ino};
+use okapifs_protocol::wire::feed::{ATTRIBUTE, Cursor, Polled};
+use okapifs_protocol::wire::survey::PAGE_BYTES_MAX;
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::system::beneath::Dir;
+use okapifs_text::path::quoted;
+use okapifs_text::print;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// It holds no descriptor between polls, so that the directory can be unmounted.
-pub(crate) struct Watcher {
+pub struct Watcher {
     dir: PathBuf,
     /// The directory that the first poll has found, and the cursor.
     position: Option<((ClusterId, Ino), Cursor)>,
@@ -34,7 +34,7 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    pub(crate) fn new(dir: &Path) -> anyhow::Result<Self> {
+    pub fn new(dir: &Path) -> anyhow::Result<Self> {
         Tree::new(&Dir::open(dir).context("name a directory on an OkapiFS mount")?)?;
         Ok(Self {
             dir: dir.canonicalize()?,
@@ -49,7 +49,7 @@ impl Watcher {
     }
 
     /// Waits until a poll is due, and returns its page. Returns `None` during an outage.
-    pub(crate) fn poll(&mut self) -> anyhow::Result<Option<Polled>> {
+    pub fn poll(&mut self) -> anyhow::Result<Option<Polled>> {
         std::thread::sleep(self.due.saturating_duration_since(Instant::now()));
         let (shown, answer) = (quoted(&self.dir), self.ask());
         self.due = Instant::now() + POLL_INTERVAL;

@@ -92,7 +92,7 @@ impl Cluster {
     pub(crate) fn held_back(monitors: u32) -> Self {
         let origin = Origin {
             installed: Some(Path::new(OKAPIFS)),
-            held_at: Some(okapifs::types::Levels::OURS.oldest),
+            held_at: Some(okapifs_protocol::types::Levels::OURS.oldest),
             ..Origin::default()
         };
         let cluster = Self::start(&[("monitors", monitors)], true, origin);
@@ -110,10 +110,15 @@ impl Cluster {
 
     /// Starts a supervised cluster with three monitors from the binary of another release.
     pub(crate) fn of_release(program: &Path) -> Self {
-        let origin = Origin { installed: Some(program), ..Origin::default() };
-        let cluster = Self::start(&[("monitors", 3)], true, origin);
+        let cluster = Self::of_older_release(program);
         cluster.wait_healthy();
         cluster
+    }
+
+    /// Like [`Self::of_release`], but does not wait, and so suits a release whose status this program cannot read.
+    pub(crate) fn of_older_release(program: &Path) -> Self {
+        let origin = Origin { installed: Some(program), ..Origin::default() };
+        Self::start(&[("monitors", 3)], true, origin)
     }
 
     /// Starts a supervised cluster from a tar archive of its directory.

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::cluster::{Cluster, success, text};
+use super::cluster::{Cluster, status_of, success, text};
 use super::mounts::shell;
 use super::runner::{only_if_long, skip};
 use super::tools::cache_dir;
 use super::wait_until;
 
 /// Today's level.
-pub(crate) const LEVEL: u64 = okapifs::types::Levels::OURS.newest as u64;
+pub(crate) const LEVEL: u64 = okapifs_protocol::types::Levels::OURS.newest as u64;
 /// The level of the previous release.
-pub(crate) const PREVIOUS_LEVEL: u64 = okapifs::types::Levels::OURS.oldest as u64;
+pub(crate) const PREVIOUS_LEVEL: u64 = okapifs_protocol::types::Levels::OURS.oldest as u64;
 
 pub(crate) fn previous_program() -> PathBuf {
     released_program("ebaad4ef")
@@ -64,7 +64,7 @@ pub(crate) fn upgrade_machine(cluster: &Cluster, level: u64) {
 /// minutes. No other member may delay the rise.
 pub(crate) fn wait_for_level(cluster: &Cluster, level: u64) {
     let has_risen = || {
-        let status = cluster.status();
+        let status = status_of(&cluster.root()).unwrap_or_default();
         if status["level"] == level { Ok(()) } else { Err(status["rise"]["waits_for"].clone()) }
     };
     let is_only_janitor = |members: &Value| {

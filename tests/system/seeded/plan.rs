@@ -15,7 +15,7 @@ const WORK_MARKS: &[&str] = &[
 const RESTART_MARKS: &[&str] =
     &["a mutation is cancelled", "a resent request finds a receipt", "data is replayed"];
 /// Every mark in this code is a step of an upgrade.
-const HANDOVER: &str = include_str!("../../../src/node/mount/handover.rs");
+const HANDOVER: &str = include_str!("../../../src/mount/handover.rs");
 
 /// A mount with `ro` is remounted as writable before the calls begin.
 const OPTIONS: &[&str] =

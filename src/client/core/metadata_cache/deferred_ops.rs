@@ -1,4 +1,4 @@
-//! Applies [deferred operations](crate::client::deferred_ops) to the metadata cache, in
+//! Applies [deferred operations](crate::deferred_ops) to the metadata cache, in
 //! the same way that the monitors will apply them to their records.
 //!
 //! An inode that a deferred operation creates is cached before the client has a lease on it. The
@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use super::MetadataCache;
 use super::inode::CachedInode;
-use crate::types::acl::{Acl, DEFAULT_ACL, Inherited};
-use crate::types::{Attr, FileKind, Ino, LeaseStamp, Timestamp, limits};
-use crate::wire::deferred_ops::{DeferredOp, Named};
-use crate::wire::mutations::{Create, HeldAttrs, Op, check_name};
-use crate::wire::queries::Answer;
+use okapifs_protocol::types::acl::{Acl, DEFAULT_ACL, Inherited};
+use okapifs_protocol::types::{Attr, FileKind, Ino, LeaseStamp, Timestamp, limits};
+use okapifs_protocol::wire::deferred_ops::{DeferredOp, Named};
+use okapifs_protocol::wire::mutations::{Create, HeldAttrs, Op, check_name};
+use okapifs_protocol::wire::queries::Answer;
 
 /// Creations under a longer default ACL are not deferred, because one command would copy it
 /// hundreds of times.
@@ -61,7 +61,7 @@ impl MetadataCache {
 
     /// Returns the attributes of the inode with this name, if the cache knows that it has no other
     /// name.
-    pub fn named_once(&mut self, parent: Ino, name: &[u8]) -> Option<Attr> {
+    pub(crate) fn named_once(&mut self, parent: Ino, name: &[u8]) -> Option<Attr> {
         let ino = self.used(parent)?.name(name)??;
         self.attr(ino).filter(|attr| attr.kind == FileKind::Directory || attr.nlink == 1).cloned()
     }

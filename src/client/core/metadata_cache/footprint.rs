@@ -1,8 +1,8 @@
 //! The inodes and names that a query or a change affects.
 
-use crate::types::{Errno, Ino};
-use crate::wire::mutations::{Op, Rename, RenameMode, Reply};
-use crate::wire::queries::Query;
+use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::wire::mutations::{Op, Rename, RenameMode, Reply};
+use okapifs_protocol::wire::queries::Query;
 
 /// Returns the inode whose lease covers the query's result, apart from any attributes in the reply.
 pub(super) fn subject_of(query: &Query) -> Option<Ino> {

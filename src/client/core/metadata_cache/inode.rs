@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use super::Invalidation;
-use crate::types::acl::{self, ACCESS_ACL};
-use crate::types::{Attr, Errno, FileKind, Ino, LeaseStamp};
-use crate::wire::queries::{Answer, DirEntry};
+use okapifs_protocol::types::acl::{self, ACCESS_ACL};
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, LeaseStamp};
+use okapifs_protocol::wire::queries::{Answer, DirEntry};
 
 /// The metadata cached under one inode's lease. Most entries contain only attributes.
 #[derive(Default, Debug)]

@@ -28,7 +28,7 @@
 //! records the expiry times, so that a recall knows what to invalidate in the kernel. The kernel
 //! caches no names from a directory in which several clients are working, because invalidating a
 //! name may block on a program that is itself waiting for another client. Names in a directory that
-//! other clients also know ([`leases`](crate::wire::leases)) stay in the kernel only briefly
+//! other clients also know ([`leases`](okapifs_protocol::wire::leases)) stay in the kernel only briefly
 //! ([`SHARED_DIR_TIMEOUT`]).
 //!
 //! Above [`WEIGHT_MAX`] or [`INODES_MAX`], which a small memory budget scales down, the least
@@ -39,18 +39,18 @@ pub(crate) mod footprint;
 mod inode;
 mod renames;
 #[cfg(test)]
-pub(in crate::client) mod tests;
+pub(crate) mod tests;
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use self::footprint::{inodes_of, names_left, subject_of};
 use self::inode::CachedInode;
-use crate::types::timing::KERNEL_TIMEOUT;
-use crate::types::{Attr, Errno, Ino, LeaseStamp};
-use crate::wire::leases::{Aftermath, Leased, names_told_by, told_of};
-use crate::wire::mutations::{Op, Reply};
-use crate::wire::queries::{Answer, Query};
+use okapifs_protocol::types::timing::KERNEL_TIMEOUT;
+use okapifs_protocol::types::{Attr, Errno, Ino, LeaseStamp};
+use okapifs_protocol::wire::leases::{Aftermath, Leased, names_told_by, told_of};
+use okapifs_protocol::wire::mutations::{Op, Reply};
+use okapifs_protocol::wire::queries::{Answer, Query};
 
 /// The timeout for names in a directory that other clients also know. Repeated lookups of a name
 /// are still cheap, and a change that waits for the name to expire is barely delayed.
@@ -113,7 +113,7 @@ pub struct Invalidation {
 
 /// The work outside the cache that this client's own changes require.
 #[derive(Debug)]
-pub struct ChangeEffects {
+pub(crate) struct ChangeEffects {
     /// Kernel entries that must be invalidated, because no lease covers them now.
     pub invalid: Vec<Invalidation>,
     /// Leases that cover no cached metadata and should be returned.
@@ -139,12 +139,12 @@ impl MetadataCache {
     }
 
     /// Starts a call to the monitors. [`Self::fill`] or [`Self::end_fill`] must follow.
-    pub fn begin_fill(&mut self) -> FillToken {
+    pub(crate) fn begin_fill(&mut self) -> FillToken {
         self.invalidations.begin_fill()
     }
 
     /// Ends a call that failed.
-    pub fn end_fill(&mut self, token: &FillToken) {
+    pub(crate) fn end_fill(&mut self, token: &FillToken) {
         self.invalidations.end(token);
     }
 
@@ -245,7 +245,7 @@ impl MetadataCache {
     ///
     /// The resulting names are cached only if this client had the directory's lease before the
     /// token was taken, because then no other client can have changed them.
-    pub fn apply_changes<'a>(
+    pub(crate) fn apply_changes<'a>(
         &mut self,
         token: &FillToken,
         changes: impl Iterator<Item = (&'a Op, &'a Result<Reply, Errno>)> + Clone,
@@ -333,7 +333,7 @@ impl MetadataCache {
     }
 
     /// Returns true if the lease was recalled and has not been returned yet.
-    pub fn is_being_returned(&self, ino: Ino) -> bool {
+    pub(crate) fn is_being_returned(&self, ino: Ino) -> bool {
         self.being_returned.contains_key(&ino)
     }
 
@@ -380,7 +380,12 @@ impl MetadataCache {
     }
 
     /// Records that the kernel is being given these attributes, and returns their `attr_valid`.
-    pub fn attr_timeout(&mut self, attr: &Attr, now: Duration, lease_end: Duration) -> Duration {
+    pub(crate) fn attr_timeout(
+        &mut self,
+        attr: &Attr,
+        now: Duration,
+        lease_end: Duration,
+    ) -> Duration {
         let until = lease_end.min(now + KERNEL_TIMEOUT);
         // A deferred operation that has overtaken a reply raises only the ctime.
         let is_current = |cached: &Attr| cached.birth == attr.birth && cached.ctime <= attr.ctime;
@@ -395,7 +400,7 @@ impl MetadataCache {
 
     /// Records that the kernel is being given an entry for this name (a negative one if `ino` is
     /// `None`), and returns its `entry_valid`.
-    pub fn entry_timeout(
+    pub(crate) fn entry_timeout(
         &mut self,
         (dir, name): (Ino, &[u8]),
         ino: Option<Ino>,
@@ -423,7 +428,7 @@ impl MetadataCache {
 
     /// Returns true if `ino`'s entry in `dir` and its attributes are still fresh in the kernel.
     /// Expiry is tracked per directory, so the kernel may in fact have only other names.
-    pub fn is_fresh_in_kernel(&self, dir: Ino, ino: Ino, now: Duration) -> bool {
+    pub(crate) fn is_fresh_in_kernel(&self, dir: Ino, ino: Ino, now: Duration) -> bool {
         let until = |ino, of: fn(&CachedInode) -> Duration| self.inodes.get(&ino).map(of);
         let names = until(dir, |inode| inode.names_until);
         let attr = until(ino, |inode| inode.attr_until);

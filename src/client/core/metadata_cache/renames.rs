@@ -12,8 +12,8 @@
 use std::time::Duration;
 
 use super::{FillToken, Invalidation, MetadataCache};
-use crate::types::{Ino, LeaseStamp};
-use crate::wire::mutations::{Rename, RenameMode};
+use okapifs_protocol::types::{Ino, LeaseStamp};
+use okapifs_protocol::wire::mutations::{Rename, RenameMode};
 
 /// When the last of a directory's entries expires in the kernel.
 #[derive(Clone, Copy)]

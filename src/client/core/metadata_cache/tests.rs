@@ -1,11 +1,13 @@
 //! Tests of what the metadata cache keeps, and what it must not keep when messages are reordered.
-//! The simulator (`crate::sim`) tests several clients together.
+//! The simulator (`okapifs_sim`) tests several clients together.
 
 use super::*;
-use crate::types::{DataVersion, FileKind, OpSeq, Timestamp, VolumeId};
-use crate::wire::deferred_ops::Named;
-use crate::wire::mutations::{AttrChanges, Create, HeldAttrs, Removed, Rename, RenameMode};
-use crate::wire::queries::DirEntry;
+use okapifs_protocol::types::{DataVersion, FileKind, OpSeq, Timestamp, VolumeId};
+use okapifs_protocol::wire::deferred_ops::Named;
+use okapifs_protocol::wire::mutations::{
+    AttrChanges, Create, HeldAttrs, Removed, Rename, RenameMode,
+};
+use okapifs_protocol::wire::queries::DirEntry;
 
 const NOW: Duration = Duration::from_secs(100);
 const LATER: Duration = Duration::from_secs(200);

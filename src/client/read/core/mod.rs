@@ -1,5 +1,5 @@
-//! The read path's decision logic, without I/O. See [`client::core`](crate::client::core).
+//! The read path's decision logic, without I/O. See [`client::core`](crate::core).
 
-pub(in crate::client) mod cache;
-pub(in crate::client) mod plan;
-pub(in crate::client) mod runs;
+pub(crate) mod cache;
+pub(crate) mod plan;
+pub(crate) mod runs;

@@ -3,8 +3,8 @@
 //! Data shard i of a stripe with shards of s bytes holds the payload's bytes [i·s, (i+1)·s): a
 //! small read needs one range of one shard, a long one at most one range of each.
 
-use crate::types::limits::BLOCK;
-use crate::types::{ShardIndex, StripeRecord};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{ShardIndex, StripeRecord};
 
 /// A range of whole blocks in one data shard, and the bytes that are needed from it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,7 +44,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::{Codec, StripeId, Width};
+    use okapifs_protocol::types::{Codec, StripeId, Width};
 
     fn record(data: u8, length: u32) -> StripeRecord {
         let width = Width { data, parity: 1 };

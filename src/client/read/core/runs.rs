@@ -7,8 +7,8 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::client::core::layers::{Segment, Source};
-use crate::types::StripeRecord;
+use crate::core::layers::{Segment, Source};
+use okapifs_protocol::types::StripeRecord;
 
 /// The most unwanted bytes that a prefetch reads to save one request.
 const GAP_MAX: u32 = 64 << 10;
@@ -73,7 +73,7 @@ fn in_stripe(segment: &Segment) -> Option<(&Arc<StripeRecord>, Range<u32>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Codec, StripeId, Width};
+    use okapifs_protocol::types::{Codec, StripeId, Width};
 
     /// Returns consecutive segments from (stripe, offset in it, length). Stripe 0 is a hole.
     fn segments(parts: &[(u64, u32, u64)]) -> Vec<Segment> {

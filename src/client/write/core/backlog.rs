@@ -9,9 +9,9 @@
 use std::time::Duration;
 
 use super::buffer::Weight;
-use crate::client::core::flow::{Flow, Transfer};
-use crate::env::knob;
-use crate::types::limits::STRIPE_BYTES_MAX;
+use crate::core::flow::{Flow, Transfer};
+use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
+use okapifs_runtime::knob;
 
 const DRAIN_TIME: Duration = Duration::from_millis(300);
 const STRIPE_TIME: Duration = Duration::from_millis(500);

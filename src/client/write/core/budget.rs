@@ -14,10 +14,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::{PlacementMap, RoomKind, SessionId, VolumeId};
+use okapifs_protocol::types::{PlacementMap, RoomKind, SessionId, VolumeId};
 
 #[derive(Debug, Default)]
-pub(crate) struct Budgets(BTreeMap<VolumeId, Budget>);
+pub struct Budgets(BTreeMap<VolumeId, Budget>);
 
 #[derive(Debug, Default)]
 struct Budget {
@@ -43,14 +43,14 @@ pub(crate) struct Reservation {
 
 impl Budgets {
     /// Records an increase or decrease in the volume's dirty bytes.
-    pub(crate) fn buffered(&mut self, volume: VolumeId, before: u64, now: u64) {
+    pub fn buffered(&mut self, volume: VolumeId, before: u64, now: u64) {
         let budget = self.0.entry(volume).or_default();
         budget.uncommitted = (budget.uncommitted + now).saturating_sub(before);
         budget.used = true;
     }
 
     /// Records that bytes have been committed, or will never be.
-    pub(crate) fn done(&mut self, volume: VolumeId, bytes: u64) {
+    pub fn done(&mut self, volume: VolumeId, bytes: u64) {
         let budget = self.0.entry(volume).or_default();
         budget.uncommitted = budget.uncommitted.saturating_sub(bytes);
     }
@@ -158,7 +158,7 @@ impl Budget {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl Budgets {
     pub(crate) fn reserved_volumes(&self, session: SessionId) -> Vec<VolumeId> {
         let reserved = self.0.iter().filter(|(_, budget)| budget.reserved_for(session) > 0);

@@ -30,10 +30,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::run_buffer::RunBuffer;
-use crate::client::core::layers::{Layers, Source};
-use crate::client::core::{BLOCK64, block_start};
-use crate::env::is_small;
-use crate::types::limits::{BLOCK, STRIPE_BYTES_MAX};
+use crate::core::layers::{Layers, Source};
+use crate::core::{BLOCK64, block_start};
+use okapifs_protocol::types::limits::{BLOCK, STRIPE_BYTES_MAX};
+use okapifs_runtime::is_small;
 
 const RUN_MAX: u64 = STRIPE_BYTES_MAX as u64;
 static ZERO_BLOCK: [u8; BLOCK as usize] = [0; BLOCK as usize];
@@ -47,7 +47,7 @@ pub(crate) struct Run {
 }
 
 #[derive(Debug)]
-pub(crate) struct WriteBuffer {
+pub struct WriteBuffer {
     runs: BTreeMap<u64, Run>,
     weight: Weight,
     /// The capacity of new runs, which is a multiple of the block size.
@@ -171,7 +171,7 @@ impl WriteBuffer {
     }
 
     /// Writes `data` at `offset`. Nothing may be [`Self::missing`].
-    pub(crate) fn write(&mut self, offset: u64, data: &[u8], now: Duration) {
+    pub fn write(&mut self, offset: u64, data: &[u8], now: Duration) {
         let block = block_start(offset);
         let filled = self.run_end(block).unwrap_or(block);
         if filled < offset {

@@ -18,7 +18,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use crate::types::Ino;
+use okapifs_protocol::types::Ino;
 
 /// How long a stripe that is ready waits for others.
 const BATCH_DELAY: Duration = Duration::from_millis(400);

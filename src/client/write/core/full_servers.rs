@@ -12,7 +12,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::types::ServerId;
+use okapifs_protocol::types::ServerId;
 
 /// A server that was full gets no new data for this long, provided that there is an alternative.
 const FULL_TIMEOUT: Duration = Duration::from_secs(30);

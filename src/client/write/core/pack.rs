@@ -6,9 +6,9 @@
 
 use std::ops::Range;
 
-use crate::client::core::BLOCK64;
-use crate::types::limits::{BLOCK, STRIPE_BYTES_MAX, STRIPE_PIECES_MAX};
-use crate::types::{Ino, StripePiece};
+use crate::core::BLOCK64;
+use okapifs_protocol::types::limits::{BLOCK, STRIPE_BYTES_MAX, STRIPE_PIECES_MAX};
+use okapifs_protocol::types::{Ino, StripePiece};
 
 #[derive(Debug, Default)]
 pub(crate) struct Packing {

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::{
+use okapifs_protocol::types::{
     PlacementMap, ServerDuty, ServerEntry, ServerId, StorageClass, StripeId, VolumeEntry, Weight,
     Width, scale,
 };
@@ -222,7 +222,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::types::{Epoch, ServerState, VolumeId, VolumePolicy};
+    use okapifs_protocol::types::{Epoch, ServerState, VolumeId, VolumePolicy};
 
     fn cluster(servers: u64, data: u8, parity: u8) -> PlacementMap {
         let entry = |id| ServerEntry {

@@ -23,21 +23,21 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::commit_queue::FreezeSeq;
-use crate::types::{Attr, DataVersion, SessionId, Timestamp};
-use crate::wire::lost_attrs::LostAttrs;
+use okapifs_protocol::types::{Attr, DataVersion, SessionId, Timestamp};
+use okapifs_protocol::wire::lost_attrs::LostAttrs;
 
 /// The sequence number for data that was not frozen yet, which is newer than all frozen data.
 pub(crate) const DIRTY: FreezeSeq = FreezeSeq::MAX;
 
 #[derive(Debug)]
-pub(crate) struct Replay {
+pub struct Replay {
     based_on: DataVersion,
     /// The session that has held the grant since the writes, if only their process was lost.
-    pub(crate) held_by: Option<SessionId>,
+    pub held_by: Option<SessionId>,
     pub(crate) size: u64,
     /// When a program last wrote, unless the mtime was set since.
     pub(crate) mtime: Option<Timestamp>,
-    pub(crate) attrs: Option<Box<LostAttrs>>,
+    pub attrs: Option<Box<LostAttrs>>,
     /// When the oldest byte was written, by the client's own clock.
     pub(crate) born: Duration,
     /// The pieces of each layer, with their block-aligned file offsets. Later layers hide earlier
@@ -94,7 +94,7 @@ impl Replay {
         self.mtime.take_if(|written| is.mtime != was.mtime && is.ctime > *written);
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.layers.is_empty()
     }
 
@@ -124,7 +124,7 @@ impl Replay {
         joined
     }
 
-    pub(crate) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         self.ranges().iter().map(|range| range.end - range.start).sum()
     }
 }

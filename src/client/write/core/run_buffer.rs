@@ -3,8 +3,8 @@
 //! Sequential writes fill one stripe-sized buffer after another, so those buffers come from a pool
 //! ([`buffers`]). Small runs use small vectors, which the allocator recycles well enough.
 
-use crate::codec::buffers;
-use crate::types::limits::STRIPE_BYTES_MAX;
+use okapifs_protocol::codec::buffers;
+use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
 
 /// A run that grows beyond this size counts as a stream, and gets a stripe-sized buffer.
 const SMALL_MAX: usize = 256 << 10;

@@ -20,13 +20,13 @@
 //! finished shards). It is late one second after that median if its server has neither answered
 //! nor accepted data in that second. While fewer than k' shards have finished, no shard is late,
 //! because all disks are busy. The same applies if the other servers keep other stripes waiting just
-//! as long ([`pace`](crate::client::core::pace)). The exception is a silent server that other stripes
+//! as long ([`pace`](crate::core::pace)). The exception is a silent server that other stripes
 //! have already found to hang, because all of a stripe's servers may be cut off together.
 
 use std::time::Duration;
 
-use crate::client::core::latency::median;
-use crate::types::{Epoch, ServerId};
+use crate::core::latency::median;
+use okapifs_protocol::types::{Epoch, ServerId};
 
 const LATE_MIN: Duration = Duration::from_millis(250);
 /// Among equal disks, the four stripes of a copy may all be queued at one server, where small puts

@@ -2,13 +2,13 @@
 //!
 //! A hard disk is good at streams, and a stream would displace the small files from an SSD.
 
-use crate::env::knob;
+use okapifs_runtime::knob;
 
 const STREAM_BYTES: u64 = 1 << 20;
 const SLOW_STREAM_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Tier {
+pub enum Tier {
     Fast,
     Main,
 }

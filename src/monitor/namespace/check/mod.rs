@@ -8,8 +8,8 @@
 //! busy cluster they are skipped, to avoid false reports.
 
 mod references;
-#[cfg(test)]
-pub(crate) mod rewrites;
+#[cfg(any(test, feature = "testing"))]
+pub mod rewrites;
 mod rules;
 mod sums;
 
@@ -18,9 +18,9 @@ use md5::{Digest, Md5};
 
 use super::keys;
 use super::query::op_seq;
-use crate::monitor::store::{Pair, Read, StoreError, prefix_end};
-use crate::types::OpSeq;
-use crate::wire::{decode, encode};
+use crate::store::{Pair, Read, StoreError, prefix_end};
+use okapifs_protocol::types::OpSeq;
+use okapifs_protocol::wire::{decode, encode};
 use rules::Look;
 use sums::Sums;
 

@@ -16,9 +16,9 @@ use super::super::keys::{self, WINDOW_BYTES};
 use super::super::records::Reference;
 use super::super::stripes::{is_part, windows};
 use super::super::txn::get;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::limits::STRIPE_BYTES_MAX;
-use crate::types::{Extent, Ino, StripeId};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
+use okapifs_protocol::types::{Extent, Ino, StripeId};
 
 /// The most extents that are read to find one that a reference counts.
 const SEARCHED_MAX: usize = 32;

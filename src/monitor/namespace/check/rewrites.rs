@@ -5,12 +5,12 @@ use super::super::keys::{self, Keyed};
 use super::super::query::{op_seq, servers};
 use super::super::records::{Piece, Stripe};
 use super::super::txn::{get, parse};
-use crate::monitor::store::{Batch, Read, StoreError};
-use crate::types::{ShardPlace, StorageClass, StripeRecord};
+use crate::store::{Batch, Read, StoreError};
+use okapifs_protocol::types::{ShardPlace, StorageClass, StripeRecord};
 
 /// Describes an extent that `batch` moves to a stripe with less parity than it had, and than its
 /// volume has. Lent volumes are exempt, because their servers may leave.
-pub(crate) fn lost_parity(before: &dyn Read, batch: &Batch) -> Result<Option<String>, StoreError> {
+pub fn lost_parity(before: &dyn Read, batch: &Batch) -> Result<Option<String>, StoreError> {
     for (extent, old, new) in rewritten(before, batch)? {
         if let Some(policy) = get(before, &keys::volume(old.volume))?.map(|it| it.policy)
             && policy.class != StorageClass::LENT
@@ -25,7 +25,7 @@ pub(crate) fn lost_parity(before: &dyn Read, batch: &Batch) -> Result<Option<Str
 
 /// Describes a shard that `batch` moves to a fast server, or an extent that it rewrites to fast
 /// servers although it was not entirely on them.
-pub(crate) fn moved_up(before: &dyn Read, batch: &Batch) -> Result<Option<String>, StoreError> {
+pub fn moved_up(before: &dyn Read, batch: &Batch) -> Result<Option<String>, StoreError> {
     let stripes = written::<Stripe>(batch)?;
     let mut fast = if stripes.is_empty() { Vec::new() } else { servers(before)? };
     fast.retain(|(_, server)| server.class == StorageClass::FAST);

@@ -17,9 +17,11 @@ use super::super::txn::{exists, get, parse, scan};
 use super::super::{gates, history, holdings, protection};
 use super::references::{self, Windows};
 use super::sums::Sums;
-use crate::monitor::store::{Pair, Read, StoreError};
-use crate::types::{Extent, FileKind, Ino, OpSeq, ServerId, SessionId, VolumeId, limits};
-use crate::wire::shards::ShardId;
+use crate::store::{Pair, Read, StoreError};
+use okapifs_protocol::types::{
+    Extent, FileKind, Ino, OpSeq, ServerId, SessionId, VolumeId, limits,
+};
+use okapifs_protocol::wire::shards::ShardId;
 
 type Checked = Result<(), StoreError>;
 

@@ -8,8 +8,8 @@ use bincode::{Decode, Encode};
 use super::super::keys;
 use super::super::records::{Entry, Usage};
 use super::super::txn::{exists, get};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Extent, FileKind, Ino, VolumeId};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Extent, FileKind, Ino, VolumeId};
 
 /// All running totals.
 #[derive(Clone, Debug, Default, Encode, Decode)]

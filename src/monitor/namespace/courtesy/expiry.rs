@@ -2,10 +2,10 @@
 
 use super::table::Stage;
 use super::update;
-use crate::monitor::namespace::txn::{Txn, exists, take};
-use crate::monitor::namespace::{keys, locks, query};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Ino, OpSeq, SessionId, Timestamp};
+use crate::namespace::txn::{Txn, exists, take};
+use crate::namespace::{keys, locks, query};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Ino, OpSeq, SessionId, Timestamp};
 
 /// One search for expired entries reads at most this many records.
 const FILES_PER_SEARCH: usize = 256;
@@ -48,7 +48,7 @@ pub(crate) fn expired(
 }
 
 /// Deletes these entries, except those that have changed after the state `as_of`.
-pub(in crate::monitor::namespace) fn forget(
+pub(in crate::namespace) fn forget(
     txn: &mut Txn<'_>,
     entries: &[(Ino, SessionId)],
     as_of: OpSeq,

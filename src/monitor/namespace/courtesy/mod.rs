@@ -22,9 +22,9 @@ use super::inodes::At;
 use super::records::Courtesy;
 use super::txn::{Txn, exists, get};
 use super::{keys, level, locks};
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Ino, LockMode, LockRequest, LockTable, SessionId};
+use crate::migrations::Rule;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Ino, LockMode, LockRequest, LockTable, SessionId};
 
 /// Records a program's lock or unlock. `before` has the file's locks without that change.
 pub(super) fn lock_set(
@@ -122,8 +122,8 @@ pub(crate) fn count(read: &dyn Read) -> usize {
 }
 
 /// Returns the session of each entry.
-#[cfg(test)]
-pub(crate) fn entry_sessions(read: &dyn Read) -> Result<Vec<SessionId>, StoreError> {
+#[cfg(any(test, feature = "testing"))]
+pub fn entry_sessions(read: &dyn Read) -> Result<Vec<SessionId>, StoreError> {
     let records = super::txn::take(read, &keys::courtesies_from(Ino(0)), usize::MAX)?;
     Ok(records.into_iter().flat_map(|(_, record)| record.table.0.into_keys()).collect())
 }

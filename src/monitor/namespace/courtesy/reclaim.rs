@@ -2,18 +2,18 @@
 
 use super::table::Stage;
 use super::{entry, store, stored};
-use crate::monitor::namespace::fail::Fail;
-use crate::monitor::namespace::inodes::At;
-use crate::monitor::namespace::txn::Txn;
-use crate::monitor::namespace::{locks, sessions};
-use crate::types::{Errno, Ino, LockRequest, SessionId, limits};
-use crate::wire::mutations::Reply;
+use crate::namespace::fail::Fail;
+use crate::namespace::inodes::At;
+use crate::namespace::txn::Txn;
+use crate::namespace::{locks, sessions};
+use okapifs_protocol::types::{Errno, Ino, LockRequest, SessionId, limits};
+use okapifs_protocol::wire::mutations::Reply;
 
 /// The most locks in one request. A mount lists those that it has released as well.
 const RECLAIMED_MAX: usize = 2 * limits::LOCKS_MAX;
 
 /// Replaces a session's locks on a file with the listed locks that are intact.
-pub(in crate::monitor::namespace) fn reclaim(
+pub(in crate::namespace) fn reclaim(
     txn: &mut Txn<'_>,
     at: At,
     session: SessionId,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bincode::{Decode, Encode};
 
-use crate::types::{
+use okapifs_protocol::types::{
     HeldRanges, LockKind, LockMode, LockRange, LockRequest, OpSeq, SessionId, Timestamp,
 };
 
@@ -13,7 +13,7 @@ use crate::types::{
 const RANGES_MAX: usize = 64;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
-pub(crate) struct CourtesyTable(pub(super) BTreeMap<SessionId, EndedLocks>);
+pub struct CourtesyTable(pub(super) BTreeMap<SessionId, EndedLocks>);
 
 /// One session's entry: the locks that it has had, and that no other session has taken since.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]

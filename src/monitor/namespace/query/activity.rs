@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::monitor::namespace::txn::{get, scan};
-use crate::monitor::namespace::{grants, inodes, keys, locks, paths};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{FileKind, Ino, LockRequest, SessionId};
-use crate::wire::activity::{Entry, Location, Locations, Scope, Use, UseKind};
-use crate::wire::encode_unbounded;
+use crate::namespace::txn::{get, scan};
+use crate::namespace::{grants, inodes, keys, locks, paths};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{FileKind, Ino, LockRequest, SessionId};
+use okapifs_protocol::wire::activity::{Entry, Location, Locations, Scope, Use, UseKind};
+use okapifs_protocol::wire::encode_unbounded;
 
 /// A page ends with the file that brings it to this many rows.
 const PAGE_ROWS: usize = 512;

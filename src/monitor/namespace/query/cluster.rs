@@ -6,33 +6,35 @@ use super::super::records::{
     Cluster, Described, DriveRecord, EventRecord, Evicted, Monitor, Server, Session,
 };
 use super::super::txn::{exists, get, scan, take};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Ino, MonitorId, OpSeq, ServerId, SessionId, Slot, SlotSeq, Timestamp};
-use crate::wire::events::Event;
-use crate::wire::metadata::OldReply;
-use crate::wire::servers::{Description, Drive};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{
+    Ino, MonitorId, OpSeq, ServerId, SessionId, Slot, SlotSeq, Timestamp,
+};
+use okapifs_protocol::wire::events::Event;
+use okapifs_protocol::wire::metadata::OldReply;
+use okapifs_protocol::wire::servers::{Description, Drive};
 
 fn table<R: Keyed>(read: &dyn Read) -> Result<Vec<(R::Id, R)>, StoreError> {
     scan(read, &keys::all::<R>()).collect()
 }
 
 /// Returns the cluster record, or `None` before bootstrap.
-pub(crate) fn cluster(read: &dyn Read) -> Result<Option<Cluster>, StoreError> {
+pub fn cluster(read: &dyn Read) -> Result<Option<Cluster>, StoreError> {
     get(read, &keys::cluster())
 }
 
 /// Returns the latest applied action.
-pub(crate) fn op_seq(read: &dyn Read) -> Result<OpSeq, StoreError> {
+pub fn op_seq(read: &dyn Read) -> Result<OpSeq, StoreError> {
     Ok(OpSeq(get(read, &keys::op_seq())?.map_or(0, |counter| counter.value)))
 }
 
 /// Returns all monitors, including removed ones.
-pub(crate) fn monitors(read: &dyn Read) -> Result<Vec<(MonitorId, Monitor)>, StoreError> {
+pub fn monitors(read: &dyn Read) -> Result<Vec<(MonitorId, Monitor)>, StoreError> {
     table(read)
 }
 
 /// Returns all servers.
-pub(crate) fn servers(read: &dyn Read) -> Result<Vec<(ServerId, Server)>, StoreError> {
+pub fn servers(read: &dyn Read) -> Result<Vec<(ServerId, Server)>, StoreError> {
     table(read)
 }
 
@@ -73,7 +75,7 @@ pub(crate) fn events(read: &dyn Read, after: u64) -> Result<Vec<Event>, StoreErr
 }
 
 /// Returns one server.
-pub(crate) fn server(read: &dyn Read, id: ServerId) -> Result<Option<Server>, StoreError> {
+pub fn server(read: &dyn Read, id: ServerId) -> Result<Option<Server>, StoreError> {
     get(read, &keys::server(id))
 }
 
@@ -89,7 +91,7 @@ pub(crate) fn sessions(read: &dyn Read) -> Result<Vec<(SessionId, Session)>, Sto
 }
 
 /// Returns one session.
-pub(crate) fn session(read: &dyn Read, id: SessionId) -> Result<Option<Session>, StoreError> {
+pub fn session(read: &dyn Read, id: SessionId) -> Result<Option<Session>, StoreError> {
     get(read, &keys::session(id))
 }
 
@@ -99,7 +101,7 @@ pub(crate) fn evicted(read: &dyn Read) -> Result<Vec<(SessionId, Evicted)>, Stor
 }
 
 /// Returns the sessions in [`evicted`] that belonged to mounts.
-pub(crate) fn evicted_mounts(read: &dyn Read) -> Result<Vec<(SessionId, Evicted)>, StoreError> {
+pub fn evicted_mounts(read: &dyn Read) -> Result<Vec<(SessionId, Evicted)>, StoreError> {
     let mut evicted = table::<Evicted>(read)?;
     evicted.retain(|(_, evicted)| evicted.client.is_mount());
     Ok(evicted)
@@ -130,7 +132,7 @@ pub(crate) fn old_replies(
 }
 
 /// Returns the nameless inodes that a session pins.
-pub(crate) fn orphans(read: &dyn Read, session: SessionId) -> Result<Vec<Ino>, StoreError> {
+pub fn orphans(read: &dyn Read, session: SessionId) -> Result<Vec<Ino>, StoreError> {
     scan(read, &keys::orphans(session)).map(|found| found.map(|((_, ino), _)| ino)).collect()
 }
 

@@ -1,6 +1,6 @@
 //! Counts of the stripes and of each server's shards, so that `status` need not read every stripe.
 //!
-//! The counts are kept only in memory ([`counted`](crate::monitor::counted)). They are sums over
+//! The counts are kept only in memory ([`counted`](crate::counted)). They are sums over
 //! the live stripes, so a scan of a snapshot and the changes made after that snapshot can be added
 //! in any order. A count can be negative until the scan is complete.
 //!
@@ -14,8 +14,8 @@ use super::super::keys::{self, Key, Keyed, Span};
 use super::super::records::{Record, Server, Shard, Stripe, Usage};
 use super::super::txn::{get, parse_key, scan, take};
 use super::servers;
-use crate::monitor::store::{Batch, Read, StoreError};
-use crate::types::{ServerId, StripeId, VolumeId};
+use crate::store::{Batch, Read, StoreError};
+use okapifs_protocol::types::{ServerId, StripeId, VolumeId};
 
 /// The most stripes that one step of a scan reads.
 const STEP_STRIPES: usize = 10_000;
@@ -37,7 +37,7 @@ impl Kind {
 
 /// The number of live stripes, and of their shards on each server.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct ShardCounts {
+pub struct ShardCounts {
     /// No count is zero.
     stripes: BTreeMap<Kind, i64>,
     /// No count is zero, and no inner map is empty.
@@ -94,14 +94,14 @@ fn written<R: Record>(batch: &Batch, key: &Key<R>) -> Result<Option<R>, StoreErr
 
 impl ShardCounts {
     /// Returns counts for the servers of a state, without any of its stripes.
-    pub(crate) fn empty(read: &dyn Read) -> Result<Self, StoreError> {
+    pub fn empty(read: &dyn Read) -> Result<Self, StoreError> {
         let domains = servers(read)?.into_iter().map(|(id, server)| (id, server.info.domain));
         let (stripes, held) = Default::default();
         Ok(Self { stripes, held, domains: domains.collect(), crowded: 0 })
     }
 
     /// Counts some stripes, starting at `from`. Returns where to resume if there are more.
-    pub(crate) fn scan(
+    pub fn scan(
         &mut self,
         read: &dyn Read,
         from: StripeId,
@@ -163,7 +163,7 @@ impl ShardCounts {
     }
 
     /// Returns true if any stripe has two shards in one failure domain.
-    pub(crate) fn has_crowds(&self) -> bool {
+    pub fn has_crowds(&self) -> bool {
         self.crowded > 0
     }
 

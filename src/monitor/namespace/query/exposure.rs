@@ -22,19 +22,19 @@ use super::lacking::{AllLacking, Lost};
 use super::outage::Outage;
 use super::risk::{NAMED_MAX, add_new, required_parity};
 use super::{op_seq, owners};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Ino, OpSeq, StripeId, VolumeId};
-use crate::wire::admin::{Losses, StripesStatus};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Ino, OpSeq, StripeId, VolumeId};
+use okapifs_protocol::wire::admin::{Losses, StripesStatus};
 
 /// The most stripes in which example files are searched.
 const EXAMPLES_MAX: usize = 1000;
 
 /// The figures that `status` reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Figures {
-    pub(crate) stripes: StripesStatus,
+pub struct Figures {
+    pub stripes: StripesStatus,
     /// See [`to_spare`](super::to_spare).
-    pub(crate) to_spare: u8,
+    pub to_spare: u8,
 }
 
 impl Figures {
@@ -69,7 +69,7 @@ impl Figures {
 
 /// The effect of an outage on one state.
 #[derive(Clone, Debug)]
-pub(crate) struct Exposure {
+pub struct Exposure {
     /// The state that it describes.
     pub(crate) state: OpSeq,
     /// The number of live stripes.
@@ -101,7 +101,7 @@ impl Exposure {
 
     /// Computes the effect from the counts for this state. Returns `None` if that takes a walk.
     /// Without counts, the losses are still exact, but the [figures](Self::figures) are not.
-    pub(crate) fn from_counts(
+    pub fn from_counts(
         read: &dyn Read,
         counts: Option<&ShardCounts>,
         outage: &Outage,
@@ -188,7 +188,7 @@ impl Exposure {
     }
 
     /// Returns the figures. Until all stripes are counted, any of them may be at risk.
-    pub(crate) fn figures(&self) -> Figures {
+    pub fn figures(&self) -> Figures {
         let mut stripes = StripesStatus { total: self.total, ..StripesStatus::default() };
         for (&kind, &count) in &self.counted {
             stripes.at_risk += if self.lacks_parity(kind) { count } else { 0 };

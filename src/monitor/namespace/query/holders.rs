@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Range;
 
-use crate::monitor::namespace::history::extent_of;
-use crate::monitor::namespace::keys::{self, WINDOW_BYTES};
-use crate::monitor::namespace::orphans::NOBODY;
-use crate::monitor::namespace::txn::{exists, get, scan};
-use crate::monitor::store::{Read, StoreError, prefix_end};
-use crate::types::{Ino, OpSeq, StripeId, VolumeId};
-use crate::wire::holders::{Cursor, Holders};
-use crate::wire::queries::SnapshotEntry;
+use crate::namespace::history::extent_of;
+use crate::namespace::keys::{self, WINDOW_BYTES};
+use crate::namespace::orphans::NOBODY;
+use crate::namespace::txn::{exists, get, scan};
+use crate::store::{Read, StoreError, prefix_end};
+use okapifs_protocol::types::{Ino, OpSeq, StripeId, VolumeId};
+use okapifs_protocol::wire::holders::{Cursor, Holders};
+use okapifs_protocol::wire::queries::SnapshotEntry;
 
 /// Returns the holders of these stripes, beginning at `from`. After `records_max` records, the
 /// search finishes its window, and also returns where to continue.

@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use super::super::keys;
 use super::super::records::Stripe;
 use super::super::txn::{get, scan};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{ServerId, ShardIndex, StripeId};
-use crate::wire::shards::ShardId;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{ServerId, ShardIndex, StripeId};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// Shards that are known to be lost, each with the server that lost it. An entry does not count if
 /// the stripe has since moved the shard to another server.
@@ -97,7 +97,7 @@ fn lost_elsewhere<'a>(
 }
 
 /// Returns the shards that are still lost.
-pub fn still_lost(read: &dyn Read, lost: &Lost) -> Result<Vec<ShardId>, StoreError> {
+pub(crate) fn still_lost(read: &dyn Read, lost: &Lost) -> Result<Vec<ShardId>, StoreError> {
     let is_lost = |(shard, server): &(ShardId, ServerId)| {
         let holder = holder(read, *shard).transpose()?;
         holder.map(|named| (named == *server).then_some(*shard)).transpose()

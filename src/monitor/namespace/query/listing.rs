@@ -10,9 +10,9 @@ use super::super::inodes::named;
 use super::super::keys::{self, Keyed, RANK_BITS};
 use super::super::records::Entry;
 use super::super::txn::{get, scan};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Errno, Ino};
-use crate::wire::queries::{Answer, DirEntry};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::wire::queries::{Answer, DirEntry};
 
 /// Maximum number of entries in one reply.
 const ENTRIES_MAX: u32 = 1024;

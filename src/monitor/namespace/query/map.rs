@@ -8,10 +8,10 @@ use super::super::fail::Fail;
 use super::super::inodes::live;
 use super::super::keys;
 use super::super::txn::get;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{DataVersion, Errno, Extent, FileKind, Ino, StripeId, StripeRecord};
-use crate::wire::mutations::LastPiece;
-use crate::wire::queries::{Extents, MapSlice};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{DataVersion, Errno, Extent, FileKind, Ino, StripeId, StripeRecord};
+use okapifs_protocol::wire::mutations::LastPiece;
+use okapifs_protocol::wire::queries::{Extents, MapSlice};
 
 const EXTENT_BYTES: usize = 40;
 const STRIPE_BYTES: usize = 40;

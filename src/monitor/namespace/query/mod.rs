@@ -30,65 +30,71 @@ use super::gates;
 pub use super::inodes::path;
 use super::inodes::{directory, entry, live, named};
 use super::keys;
-pub(crate) use super::level::follows;
+pub use super::level::follows;
 pub use super::level::{level, programs};
 use super::locks;
 use super::records::Snapshot;
 use super::snapshot_view::Past;
 use super::snapshots::{standing, stands};
 use super::txn::{get, scan};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Errno, FileKind, Ino, OpSeq, StripeId, StripeRecord, VolumeId, limits};
-use crate::wire::admin::SnapshotStatus;
-use crate::wire::mutations::is_too_long;
-use crate::wire::queries::{Answer, MapSlice, Query, SnapshotEntry, SnapshotId};
-
-pub(crate) use super::early_drops::shortened;
-pub(crate) use super::encryption::{
-    encrypted_volumes, encryption, has_plaintext_name, master, may_replace_master,
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{
+    Errno, FileKind, Ino, OpSeq, StripeId, StripeRecord, VolumeId, limits,
 };
+use okapifs_protocol::wire::admin::SnapshotStatus;
+use okapifs_protocol::wire::mutations::is_too_long;
+use okapifs_protocol::wire::queries::{Answer, MapSlice, Query, SnapshotEntry, SnapshotId};
+
+pub use super::early_drops::shortened;
+pub(crate) use super::encryption::{encrypted_volumes, has_plaintext_name, may_replace_master};
+pub use super::encryption::{encryption, master};
 pub(crate) use super::holdings::{Footprint, Held, footprints};
 pub(crate) use super::machines::{facts, registry};
 pub(crate) use super::mirrors::all as mirrors;
 pub(crate) use super::moves::spared_below;
 pub(crate) use super::protection::{adds_to_protected, protected_volumes, protections};
 pub(crate) use super::receipts::has_receipt;
-pub(crate) use super::recovery::{knows, recovery};
+pub(crate) use super::recovery::knows;
+pub use super::recovery::recovery;
 pub(crate) use super::retention::{days, history_since, superfluous};
 pub(crate) use super::sweep::to_sweep;
 pub use cluster::doomed;
+pub use cluster::{cluster, evicted_mounts, monitors, op_seq, orphans, server, servers, session};
 pub(crate) use cluster::{
-    cluster, description, descriptions, drive, drives, events, evicted, evicted_mounts, goodbye,
-    is_orphan, is_quick_to_free, is_stop_announced, monitors, old_replies, op_seq, orphans, server,
-    servers, session, sessions,
+    description, descriptions, drive, drives, events, evicted, goodbye, is_orphan,
+    is_quick_to_free, is_stop_announced, old_replies, sessions,
 };
 pub(crate) use compaction::{
-    Budget, ChangedStripes, Costs, Scope, Trade, find_compaction_in, lowers_parity,
+    Budget, ChangedStripes, Costs, Scope, Trade, find_compaction, lowers_parity,
 };
-pub use compaction::{Item, Looked, Outlook, find_compaction};
-pub(crate) use counts::{CountChanges, ShardCounts, shards_on};
-pub(crate) use exposure::{Exposure, Figures, StripeWalk};
+pub use compaction::{Item, Looked, Outlook};
+pub use counts::ShardCounts;
+pub(crate) use counts::{CountChanges, shards_on};
+pub(crate) use exposure::StripeWalk;
+pub use exposure::{Exposure, Figures};
 pub(crate) use holders::holders;
-pub use lacking::{Lost, still_lost};
+pub use lacking::Lost;
+pub(crate) use lacking::still_lost;
 pub(crate) use map::has_piece;
-pub(crate) use outage::{LostShards, Outage, ShardSet};
+pub use outage::Outage;
+pub(crate) use outage::{LostShards, ShardSet};
 pub use rebuild::{Absences, Impaired, Walk, crowded, held_by, impaired, moves, stripe};
 pub(crate) use rebuild::{oldest_on, stale_copies};
 pub use risk::{losses, stripes_status, to_spare};
 pub(crate) use shards::{
-    Comparison, bytes_to_delete, compare, is_placed_on, next_stripe, ordered_by, shard_bytes,
+    Comparison, bytes_to_delete, compare, is_deleting, is_placed_on, leased_stripes, next_stripe,
+    ordered_by, range_closed, shard_bytes,
 };
-pub use shards::{
-    garbage, is_deleting, leased_stripes, missing, open_stripes, range_closed, reap_list, surplus,
-};
-pub(crate) use subtree::has_name_in;
-pub use subtree::lies_in;
+pub use shards::{garbage, missing, open_stripes, reap_list, surplus};
+pub(crate) use subtree::{has_name_in, lies_in};
 pub(crate) use survey::{survey_within, volumes_under};
-pub(crate) use trust::{authority, client_policy, clients, may_monitor, member, terms, tokens};
-pub(crate) use volumes::{Fullness, space_of, usage, volume_entries, volumes};
+pub use trust::{authority, member};
+pub(crate) use trust::{client_policy, clients, may_monitor, terms, tokens};
+pub(crate) use volumes::{Fullness, space_of, volumes};
+pub use volumes::{usage, volume_entries};
 
 /// The default size limit for the parts of a reply that can be paged (maps and listings).
-pub const ANSWER_BYTES: usize = 256 << 10;
+pub(crate) const ANSWER_BYTES: usize = 256 << 10;
 
 /// Answers a client's query.
 pub fn answer(read: &dyn Read, query: &Query) -> Result<Result<Answer, Errno>, StoreError> {
@@ -97,7 +103,7 @@ pub fn answer(read: &dyn Read, query: &Query) -> Result<Result<Answer, Errno>, S
 
 /// Like [`answer`], but cuts maps and listings off at about `budget` bytes, for requests with many
 /// queries. Extended attribute values and link targets are always returned in full.
-pub fn answer_within(
+pub(crate) fn answer_within(
     read: &dyn Read,
     query: &Query,
     budget: usize,
@@ -175,7 +181,7 @@ pub fn snapshots(read: &dyn Read, volume: VolumeId) -> Result<Vec<SnapshotEntry>
 /// # Errors
 ///
 /// Fails if the store fails.
-pub fn all_snapshots(read: &dyn Read) -> Result<Vec<SnapshotStatus>, StoreError> {
+pub(crate) fn all_snapshots(read: &dyn Read) -> Result<Vec<SnapshotStatus>, StoreError> {
     let mut all = Vec::new();
     for volume in volumes(read)? {
         all.extend(snapshots(read, volume.id)?.into_iter().map(|snapshot| SnapshotStatus {

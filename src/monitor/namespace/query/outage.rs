@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::Lost;
-use crate::types::{ServerId, ShardIndex, StripeId};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::types::{ServerId, ShardIndex, StripeId};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// A chunk covers this many stripe ids.
 const CHUNK_STRIPES: u64 = 4096;
@@ -18,11 +18,11 @@ const LOOKED_UP_MAX: usize = 1000;
 
 /// Servers that are absent or assumed to be, and the shards that the other servers have lost.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Outage {
-    pub(crate) servers: BTreeSet<ServerId>,
-    pub(crate) lost: LostShards,
+pub struct Outage {
+    pub servers: BTreeSet<ServerId>,
+    pub lost: LostShards,
     /// Rises whenever one of the other servers loses a shard.
-    pub(crate) last_loss: u64,
+    pub last_loss: u64,
 }
 
 impl Outage {
@@ -41,7 +41,7 @@ impl Outage {
 /// The shards that servers have lost. An entry does not count if its stripe has since died, or has
 /// moved the shard to another server.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LostShards(BTreeMap<ServerId, ShardSet>);
+pub struct LostShards(BTreeMap<ServerId, ShardSet>);
 
 impl FromIterator<(ServerId, ShardSet)> for LostShards {
     fn from_iter<I: IntoIterator<Item = (ServerId, ShardSet)>>(sets: I) -> Self {
@@ -138,7 +138,7 @@ impl ShardSet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::shard;
+    use okapifs_runtime::fixtures::shard;
 
     #[test]
     fn a_change_copies_one_chunk_and_leaves_other_copies_alone() {

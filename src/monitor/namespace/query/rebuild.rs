@@ -13,9 +13,9 @@ use super::super::stripes::shards;
 use super::super::txn::{exists, get, scan};
 use super::lacking::{AllLacking, Lost};
 use super::risk::missing;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{ServerId, StorageClass, StripeId, StripeRecord};
-use crate::wire::shards::ShardId;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{ServerId, StorageClass, StripeId, StripeRecord};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// The servers and shards that are missing or leaving, as the leader sees them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -240,7 +240,7 @@ pub fn held_by(read: &dyn Read, servers: &BTreeSet<ServerId>) -> Result<u64, Sto
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Codec, ShardHash, ShardIndex, ShardPlace, Width};
+    use okapifs_protocol::types::{Codec, ShardHash, ShardIndex, ShardPlace, Width};
 
     #[test]
     fn a_stripe_that_has_lost_one_is_urgent_when_another_is_in_maintenance() {

@@ -11,10 +11,10 @@ use super::super::records::{Stripe, Volume};
 use super::super::txn::{get, scan};
 use super::lacking::{AllLacking, Lost};
 use super::owners;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Ino, ServerId, StripeId, StripeRecord, VolumeId};
-use crate::wire::admin::{Losses, StripesStatus};
-use crate::wire::shards::ShardId;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Ino, ServerId, StripeId, StripeRecord, VolumeId};
+use okapifs_protocol::wire::admin::{Losses, StripesStatus};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// Maximum number of files that are listed in each category.
 pub(super) const NAMED_MAX: usize = 20;

@@ -14,9 +14,9 @@ use super::super::records::{Range, Stripe};
 use super::super::stripes::{open_range, ranges_of};
 use super::super::txn::{exists, get, scan};
 use super::{op_seq, stripe};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{OpSeq, ServerId, SessionId, ShardHash, StripeId, StripeRecord};
-use crate::wire::shards::ShardId;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{OpSeq, ServerId, SessionId, ShardHash, StripeId, StripeRecord};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// Maximum number of shards compared per call.
 const COMPARED_MAX: usize = 4096;
@@ -54,7 +54,7 @@ pub(crate) fn ordered_by(
 }
 
 /// Returns true if any removed data has yet to be freed, or to be deleted by one of these servers.
-pub fn is_deleting(read: &dyn Read, servers: &[ServerId]) -> Result<bool, StoreError> {
+pub(crate) fn is_deleting(read: &dyn Read, servers: &[ServerId]) -> Result<bool, StoreError> {
     if !super::doomed(read, 1)?.is_empty() || !super::to_sweep(read)?.is_empty() {
         return Ok(true);
     }
@@ -90,7 +90,7 @@ pub(crate) fn shard_bytes(read: &dyn Read, stripe: StripeId) -> Result<u64, Stor
 
 /// Returns true if no session can commit a stripe with that id any more. An id that was never
 /// leased is not closed; a server that has seen a later state may know such an id.
-pub fn range_closed(read: &dyn Read, stripe: StripeId) -> Result<bool, StoreError> {
+pub(crate) fn range_closed(read: &dyn Read, stripe: StripeId) -> Result<bool, StoreError> {
     Ok(stripe < next_stripe(read)? && open_range(read, stripe)?.is_none())
 }
 
@@ -110,7 +110,7 @@ pub fn open_stripes(read: &dyn Read) -> Result<BTreeMap<StripeId, StripeId>, Sto
 
 /// Returns the stripe ids leased to a session, as ascending half-open ranges. Some of the ids may
 /// already be closed.
-pub fn leased_stripes(
+pub(crate) fn leased_stripes(
     read: &dyn Read,
     session: SessionId,
 ) -> Result<Vec<(StripeId, StripeId)>, StoreError> {

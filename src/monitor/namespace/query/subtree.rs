@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::monitor::namespace::inodes::entry;
-use crate::monitor::namespace::keys::{self, Fields, Keyed};
-use crate::monitor::namespace::records::Entry;
-use crate::monitor::namespace::snapshot_view::Past;
-use crate::monitor::namespace::txn::{get, scan};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Ino, OpSeq, limits};
-use crate::wire::queries::SnapshotId;
+use crate::namespace::inodes::entry;
+use crate::namespace::keys::{self, Fields, Keyed};
+use crate::namespace::records::Entry;
+use crate::namespace::snapshot_view::Past;
+use crate::namespace::txn::{get, scan};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Ino, OpSeq, limits};
+use okapifs_protocol::wire::queries::SnapshotId;
 
 /// The search for a further name of a file gives up after this many records.
 const RECORDS_MAX: usize = 10_000;
@@ -17,7 +17,7 @@ const RECORDS_MAX: usize = 10_000;
 /// Returns true if an inode is that directory or is below it, by its first name. A nameless inode
 /// also counts, because only a client that had it open knows about it. If `dir` is `None`, only
 /// nameless inodes count.
-pub fn lies_in(read: &dyn Read, ino: Ino, dir: Option<Ino>) -> Result<bool, StoreError> {
+pub(crate) fn lies_in(read: &dyn Read, ino: Ino, dir: Option<Ino>) -> Result<bool, StoreError> {
     let mut at = ino;
     for _ in 0..limits::COMMAND_RECORDS_MAX {
         if Some(at) == dir {

@@ -3,24 +3,20 @@
 use super::super::keys;
 use super::super::records::{Authority, Member, Token, TokenTerms, VolumeHome};
 use super::super::txn::{get, scan};
-use crate::crypto::Role;
-use crate::monitor::namespace::containers::path_of;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{ClientPolicy, TokenHash};
-use crate::wire::trust::{AllTerms, Terms};
+use crate::namespace::containers::path_of;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{ClientPolicy, TokenHash};
+use okapifs_protocol::wire::trust::{AllTerms, Terms};
 
 /// Returns the certificate authority with its encrypted key, or `None` before the cluster is
 /// founded.
-pub(crate) fn authority(read: &dyn Read) -> Result<Option<Authority>, StoreError> {
+pub fn authority(read: &dyn Read) -> Result<Option<Authority>, StoreError> {
     get(read, &keys::authority())
 }
 
 /// Returns a member, if it is known.
-pub(crate) fn member(
-    read: &dyn Read,
-    role: Role,
-    name: &str,
-) -> Result<Option<Member>, StoreError> {
+pub fn member(read: &dyn Read, role: Role, name: &str) -> Result<Option<Member>, StoreError> {
     get(read, &keys::member(role, name))
 }
 

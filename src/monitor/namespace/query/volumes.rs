@@ -7,13 +7,13 @@ use super::super::records::{Usage, Volume};
 use super::super::txn::{get, scan};
 use super::super::usage;
 use super::path;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Errno, Ino, VolumeEntry, VolumeId};
-use crate::wire::admin::VolumeStatus;
-use crate::wire::queries::Space;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Errno, Ino, VolumeEntry, VolumeId};
+use okapifs_protocol::wire::admin::VolumeStatus;
+use okapifs_protocol::wire::queries::Space;
 
 /// Returns the volume table that is sent to clients, sorted by id. It is empty before bootstrap.
-pub(crate) fn volume_entries(read: &dyn Read) -> Result<Vec<VolumeEntry>, StoreError> {
+pub fn volume_entries(read: &dyn Read) -> Result<Vec<VolumeEntry>, StoreError> {
     let found = scan(read, &keys::all::<Volume>());
     found.map(|found| found.map(|(id, volume)| VolumeEntry::new(id, &volume.policy))).collect()
 }
@@ -45,7 +45,7 @@ pub(crate) fn volumes(read: &dyn Read) -> Result<Vec<VolumeStatus>, StoreError> 
 }
 
 /// Returns a volume's usage.
-pub(crate) fn usage(read: &dyn Read, volume: VolumeId) -> Result<Usage, StoreError> {
+pub fn usage(read: &dyn Read, volume: VolumeId) -> Result<Usage, StoreError> {
     usage::of(read, volume)
 }
 

@@ -2,8 +2,8 @@
 //! attributes in a rename's reply.
 
 use super::*;
-use crate::types::acl::{ACCESS_ACL, DEFAULT_ACL};
-use crate::wire::mutations::HeldAttrs;
+use okapifs_protocol::types::acl::{ACCESS_ACL, DEFAULT_ACL};
+use okapifs_protocol::wire::mutations::HeldAttrs;
 
 const ROOT: Ino = Ino::ROOT;
 const NOBODY: u32 = u32::MAX;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::super::query::{Budget, Scope, find_compaction_in};
+use super::super::query::{Budget, Scope, find_compaction};
 use super::*;
 
 const KIB: u64 = 1 << 10;
@@ -32,7 +32,7 @@ impl World {
     /// portion's extents, and the growth of the paused stripes, both in KiB.
     fn chosen(&self, domains: usize, scope: &Scope) -> (Vec<u64>, Vec<u64>) {
         let (looked, costs) =
-            find_compaction_in(&self.store, &mut self.outlook(domains), scope).unwrap();
+            find_compaction(&self.store, &mut self.outlook(domains), scope).unwrap();
         let extents = looked.portion.into_iter().flat_map(|portion| portion.extents);
         let lengths = extents.map(|(_, extent)| u64::from(extent.length) / KIB);
         (lengths.collect(), costs.paused.iter().map(|one| one.growth / KIB).collect())

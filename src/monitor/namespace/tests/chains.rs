@@ -1,7 +1,7 @@
 //! Tests of chains: which links are tried, and what a repeated chain does.
 
 use super::*;
-use crate::monitor::namespace::command::Proposal;
+use crate::namespace::command::Proposal;
 
 impl World {
     /// Applies a chain of client 0 in the slots from `slot` on, and returns each link's error.

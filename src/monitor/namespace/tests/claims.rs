@@ -2,10 +2,10 @@
 
 use super::containers::{assert_refused, by, new_volume, with_home};
 use super::*;
-use crate::monitor::namespace::{claim_snapshots, claims, retention};
-use crate::types::{Limit, Sealing};
-use crate::wire::claims::{Change, Hold, NewVolume, Stage, Volume};
-use crate::wire::containers::{Change as ContainerChange, Settings};
+use crate::namespace::{claim_snapshots, claims, retention};
+use okapifs_protocol::types::{Limit, Sealing};
+use okapifs_protocol::wire::claims::{Change, Hold, NewVolume, Stage, Volume};
+use okapifs_protocol::wire::containers::{Change as ContainerChange, Settings};
 
 pub(super) fn change(directory: Ino, change: Change) -> Action {
     Action::Claim { client: "a".to_owned(), directory, change }

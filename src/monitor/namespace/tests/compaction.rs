@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::super::query::{Looked, Outlook, find_compaction};
+use super::super::query::{Looked, Outlook, Scope, find_compaction};
 use super::super::records::Old;
 use super::super::txn::scan;
 use super::super::{history, keys};
 use super::*;
-use crate::wire::compaction::{Moved, Portion, Relocate};
+use okapifs_protocol::wire::compaction::{Moved, Portion, Relocate};
 
 const MIB: u64 = 1 << 20;
 
@@ -85,7 +85,7 @@ pub(super) fn look(world: &World) -> Option<Portion> {
     let quiet = query::op_seq(&world.store).unwrap();
     let volumes = query::volume_entries(&world.store).unwrap();
     let mut outlook = Outlook { volumes, domains: domains(3), quiet, ..Outlook::default() };
-    find_compaction(&world.store, &mut outlook).unwrap().portion
+    find_compaction(&world.store, &mut outlook, &Scope::default()).unwrap().0.portion
 }
 
 /// Compacts until no work is left. Returns the number of portions.
@@ -193,7 +193,8 @@ fn narrow_stripes_are_widened_as_far_as_there_are_servers() {
     let found = |up, only_at_risk| {
         let (volumes, domains) = (volumes.clone(), domains(up));
         let mut outlook = Outlook { volumes, domains, only_at_risk, ..Outlook::default() };
-        let Looked { portion, next } = find_compaction(&world.store, &mut outlook).unwrap();
+        let Looked { portion, next } =
+            find_compaction(&world.store, &mut outlook, &Scope::default()).unwrap().0;
         assert_eq!(portion.is_some(), next.is_some());
         portion.as_ref().map(widths).unwrap_or_default()
     };
@@ -223,7 +224,7 @@ fn a_stripe_on_the_wrong_class_is_moved_if_that_is_equally_safe() {
         let class = |at| if at < of_class { ssd } else { StorageClass::NONE };
         let classes = servers.iter().enumerate().map(|(at, (id, _))| (*id, class(at))).collect();
         let mut outlook = Outlook { volumes, classes, domains, ..Outlook::default() };
-        find_compaction(&world.store, &mut outlook).unwrap().portion.is_some()
+        find_compaction(&world.store, &mut outlook, &Scope::default()).unwrap().0.portion.is_some()
     };
     assert!(found(3, 2));
     assert!(found(2, 2), "narrower, but no less safe");
@@ -267,7 +268,7 @@ fn a_fragmented_file_is_compacted_once_writes_to_it_stop() {
     let volumes = query::volume_entries(&world.store).unwrap();
     let mut outlook = Outlook { volumes, domains: domains(3), quiet: young, ..Outlook::default() };
     assert_eq!(
-        find_compaction(&world.store, &mut outlook).unwrap().portion,
+        find_compaction(&world.store, &mut outlook, &Scope::default()).unwrap().0.portion,
         None,
         "somebody writes"
     );

@@ -1,13 +1,13 @@
 //! Tests of container volumes, and of the tokens and rights that go with them.
 
 use super::*;
-use crate::crypto::Role;
-use crate::monitor::namespace::containers;
-use crate::monitor::namespace::trust::{TrustAction, TrustOutcome};
-use crate::types::{Limit, MonitorGrant, VolumeChanges};
-use crate::wire::containers::{Change, Settings, State, Volume};
-use crate::wire::events::EventKind;
-use crate::wire::trust::{FOREVER_S, TokenRefusal};
+use crate::namespace::containers;
+use crate::namespace::trust::{TrustAction, TrustOutcome};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{Limit, MonitorGrant, VolumeChanges};
+use okapifs_protocol::wire::containers::{Change, Settings, State, Volume};
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::trust::{FOREVER_S, TokenRefusal};
 
 const TOKEN: TokenHash = TokenHash([7; 32]);
 

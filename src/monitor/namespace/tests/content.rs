@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::super::txn::get;
 use super::super::{keys, stripes};
 use super::*;
-use crate::wire::admin::StripesStatus;
+use okapifs_protocol::wire::admin::StripesStatus;
 
 #[test]
 fn a_commit_splits_the_extents_that_it_overlaps() {

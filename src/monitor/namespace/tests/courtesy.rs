@@ -6,7 +6,7 @@ use super::super::courtesy::{self, Expired};
 use super::locks::request;
 use super::model::Random;
 use super::*;
-use crate::types::LockMode::{Exclusive, Shared};
+use okapifs_protocol::types::LockMode::{Exclusive, Shared};
 
 impl World {
     /// Creates a cluster with three different mounts and the file `f`.

@@ -1,7 +1,7 @@
 //! Tests of directory delegations and deferred operations.
 
 use super::*;
-use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp, Named};
+use okapifs_protocol::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp, Named};
 
 const TIME: Timestamp = Timestamp { seconds: 5_000, nanos: 7 };
 

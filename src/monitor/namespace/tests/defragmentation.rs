@@ -1,10 +1,10 @@
 //! Tests that the janitor's search finds fragmented files and small stripes, and that its work
 //! ends.
 
-use super::super::query::{ChangedStripes, Outlook, Scope, find_compaction_in};
+use super::super::query::{ChangedStripes, Outlook, Scope, find_compaction};
 use super::compaction::{domains, relocation};
 use super::*;
-use crate::wire::compaction::Portion;
+use okapifs_protocol::wire::compaction::Portion;
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -25,7 +25,7 @@ impl World {
             let (mut outlook, before) = (self.outlook(up), portions);
             for searches in 0.. {
                 assert!(searches < 100, "the pass does not end");
-                let looked = find_compaction_in(&self.store, &mut outlook, scope).unwrap().0;
+                let looked = find_compaction(&self.store, &mut outlook, scope).unwrap().0;
                 if let Some(portion) = looked.portion {
                     self.rewrite(up, portion);
                     portions += 1;
@@ -133,8 +133,7 @@ fn a_sparse_file_does_not_hide_the_stripes_behind_it() {
         world.store((0..65).map(|number| (sparse, (65 * stripe + number) * WINDOW, BLOCK)));
     }
     let image = world.image(None);
-    let looked =
-        find_compaction_in(&world.store, &mut world.outlook(3), &Scope::default()).unwrap().0;
+    let looked = find_compaction(&world.store, &mut world.outlook(3), &Scope::default()).unwrap().0;
     assert!(looked.portion.is_none() && looked.next.is_some());
     assert_eq!((world.settle_all(), world.map(image).len()), (1, 1));
 }

@@ -9,8 +9,8 @@ use futures::poll;
 use super::super::command::ShardMove;
 use super::super::query::{Exposure, Figures, Outage, ShardCounts, ShardSet, StripeWalk};
 use super::*;
-use crate::monitor::counted::CountedStore;
-use crate::monitor::store::prefix_end;
+use crate::counted::CountedStore;
+use crate::store::prefix_end;
 
 /// Returns a world with stripes of 2+1 and of 1+0, some of which have died or moved. The fourth
 /// server is in the first one's domain.

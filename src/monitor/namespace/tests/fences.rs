@@ -1,9 +1,9 @@
 //! Tests of exactly-once mutations, fencing, grants and garbage detection.
 
 use super::*;
-use crate::monitor::namespace::grants;
-use crate::monitor::namespace::query::{garbage, missing, range_closed};
-use crate::monitor::namespace::records::Session;
+use crate::namespace::grants;
+use crate::namespace::query::{garbage, missing, range_closed};
+use crate::namespace::records::Session;
 
 #[test]
 fn an_operation_sent_again_is_answered_again_and_done_once() {
@@ -325,8 +325,11 @@ fn a_session_that_is_taken_over_loses_its_grants_once() {
     let (&kept, lost) = files.split_last().unwrap();
     let (session, others) = (world.session(0), world.file(1, "other"));
     let before = super::super::query::session(&world.store, session).unwrap().unwrap();
-    let client = crate::wire::metadata::ClientInfo { pid: before.client.pid + 1, ..before.client };
-    let request = crate::wire::metadata::TakeOver {
+    let client = okapifs_protocol::wire::metadata::ClientInfo {
+        pid: before.client.pid + 1,
+        ..before.client
+    };
+    let request = okapifs_protocol::wire::metadata::TakeOver {
         session,
         nonce: before.nonce + 1,
         kept_grants: vec![kept],

@@ -1,8 +1,8 @@
 //! Tests that the formats of the log and the store stay readable.
 
-use crate::monitor::founding::Founding;
-use crate::monitor::namespace::command::Command;
-use crate::monitor::namespace::records::{
+use crate::founding::Founding;
+use crate::namespace::command::Command;
+use crate::namespace::records::{
     AnnouncedStop, Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter,
     Courtesy, Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord,
     Evicted, Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode, InodeReservation,
@@ -11,7 +11,7 @@ use crate::monitor::namespace::records::{
     Session, SessionSubtree, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume,
     VolumeHome, Xattr,
 };
-use crate::wire::formats::{check, formats};
+use okapifs_protocol::wire::formats::{check, formats};
 
 #[test]
 fn formats_of_commands_and_records_are_those_of_their_level() {

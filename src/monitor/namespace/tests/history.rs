@@ -7,8 +7,8 @@ use super::super::txn::get;
 use super::compaction::{extents_of, kept, look, relocate, relocation, tidy_up};
 use super::model::{Run, STEPS};
 use super::*;
-use crate::env::steady::Aging;
-use crate::wire::deferred_ops::{DeferredOp, Named};
+use okapifs_protocol::wire::deferred_ops::{DeferredOp, Named};
+use okapifs_runtime::steady::Aging;
 
 /// Maps each relocated block to the place where it was first written, which identifies its content.
 #[derive(Default)]

@@ -6,8 +6,8 @@ use super::super::keys;
 use super::super::records::Inode;
 use super::super::txn::scan;
 use super::*;
-use crate::types::VolumeId;
-use crate::wire::survey::{Cursor, Row, Step, Survey};
+use okapifs_protocol::types::VolumeId;
+use okapifs_protocol::wire::survey::{Cursor, Row, Step, Survey};
 
 /// Returns the bytes of history that count towards each directory of a tree in the root volume.
 pub(super) fn history_under(read: &dyn Read, top: Ino) -> BTreeMap<Ino, u64> {

@@ -2,10 +2,10 @@
 //! refused.
 
 use super::*;
-use crate::types::{Levels, Program, TicketKey};
-use crate::wire::metadata::ClientInfo;
-use crate::wire::peers::Profile;
-use crate::wire::servers::{Register, Usage, Witnessed};
+use okapifs_protocol::types::{Levels, Program, TicketKey};
+use okapifs_protocol::wire::metadata::ClientInfo;
+use okapifs_protocol::wire::peers::Profile;
+use okapifs_protocol::wire::servers::{Register, Usage, Witnessed};
 
 /// The levels before and after an upgrade.
 const OLD: u32 = Levels::OURS.oldest;

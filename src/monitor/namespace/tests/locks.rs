@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::model::Random;
 use super::*;
-use crate::wire::locks::SetLock;
+use okapifs_protocol::wire::locks::SetLock;
 
 const BYTES: u64 = 16;
 

@@ -1,10 +1,10 @@
 //! Tests of temporary snapshots and of the records of mirrors.
 
 use super::*;
-use crate::env::steady::Aging;
-use crate::wire::events::EventKind;
-use crate::wire::mirrors::Mirror;
-use crate::wire::survey::{Cursor, Row, Step, Survey};
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::mirrors::Mirror;
+use okapifs_protocol::wire::survey::{Cursor, Row, Step, Survey};
+use okapifs_runtime::steady::Aging;
 
 fn temporary(name: &str) -> Action {
     Action::CreateTemporary { directory: Ino::ROOT, name: name.to_owned() }

@@ -43,14 +43,14 @@ use super::command::{Action, Command, Outcome};
 use super::command::{Applied, Removal};
 use super::grants;
 use super::query;
-use crate::monitor::migrations::Rule;
-use crate::monitor::store::{Pair, Read, Slice, Store, memory::MemoryStore};
-use crate::types::*;
-use crate::wire::metadata::*;
-use crate::wire::mutations::*;
-use crate::wire::queries::*;
-use crate::wire::servers::{Register, Usage, Witnessed};
-use crate::wire::shards::ShardId;
+use crate::migrations::Rule;
+use crate::store::{Pair, Read, Slice, Store, memory::MemoryStore};
+use okapifs_protocol::types::*;
+use okapifs_protocol::wire::metadata::*;
+use okapifs_protocol::wire::mutations::*;
+use okapifs_protocol::wire::queries::*;
+use okapifs_protocol::wire::servers::{Register, Usage, Witnessed};
+use okapifs_protocol::wire::shards::ShardId;
 
 const BLOCK: u64 = limits::BLOCK as u64;
 

@@ -11,7 +11,7 @@ use super::super::txn::get;
 use super::compaction::{extents_of, kept, relocation};
 use super::shadow::{Place, Shadow};
 use super::*;
-use crate::wire::compaction::Moved;
+use okapifs_protocol::wire::compaction::Moved;
 
 const CLIENTS: usize = 3;
 pub(super) const STEPS: usize = 250;

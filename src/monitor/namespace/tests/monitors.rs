@@ -1,10 +1,10 @@
 //! Tests of monitor membership, in which ids and names are never reused.
 
 use super::*;
-use crate::monitor::namespace::records::MonitorState;
-use crate::types::{MonitorId, Program};
-use crate::wire::events::EventKind;
-use crate::wire::peers::Profile;
+use crate::namespace::records::MonitorState;
+use okapifs_protocol::types::{MonitorId, Program};
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::peers::Profile;
 
 fn profile(address: &str) -> Profile {
     let (address, node) = (address.to_owned(), "node".to_owned());

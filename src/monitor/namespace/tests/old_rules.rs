@@ -6,13 +6,13 @@
 use std::fmt::Debug;
 
 use super::*;
-use crate::monitor::namespace::keys::{self, IdKind, Keyed};
-use crate::monitor::namespace::records::{Guard, Holding, Record};
-use crate::monitor::namespace::txn::get;
-use crate::monitor::namespace::{recovery, stripes};
-use crate::wire::deferred_ops::{DeferredOp, Named};
-use crate::wire::recovery::Following;
-use crate::wire::servers::Description;
+use crate::namespace::keys::{self, IdKind, Keyed};
+use crate::namespace::records::{Guard, Holding, Record};
+use crate::namespace::txn::get;
+use crate::namespace::{recovery, stripes};
+use okapifs_protocol::wire::deferred_ops::{DeferredOp, Named};
+use okapifs_protocol::wire::recovery::Following;
+use okapifs_protocol::wire::servers::Description;
 
 /// Checks what `probe` returns in a world with two clients, without the rule and with it.
 #[track_caller]

@@ -2,10 +2,10 @@
 
 use super::history::file_in_volume;
 use super::*;
-use crate::env::steady::Aging;
-use crate::wire::events::EventKind;
-use crate::wire::peers::Profile;
-use crate::wire::retention::{Protection, Weakening};
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::peers::Profile;
+use okapifs_protocol::wire::retention::{Protection, Weakening};
+use okapifs_runtime::steady::Aging;
 
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;

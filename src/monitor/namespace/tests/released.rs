@@ -9,11 +9,11 @@ use super::claims::{change, copy, sized, take};
 use super::containers::add_home;
 use super::model::{Run, STEPS};
 use super::*;
-use crate::monitor::namespace::trust::TrustAction;
-use crate::types::{MonitorGrant, MonitorId};
-use crate::wire::claims::Change;
-use crate::wire::locks::SetLock;
-use crate::wire::trust::Enrolling;
+use crate::namespace::trust::TrustAction;
+use okapifs_protocol::types::{MonitorGrant, MonitorId};
+use okapifs_protocol::wire::claims::Change;
+use okapifs_protocol::wire::locks::SetLock;
+use okapifs_protocol::wire::trust::Enrolling;
 
 /// The fingerprints that a release computed for the logs below. If you change a log, run the test
 /// in a checkout of that release to get its new fingerprint.

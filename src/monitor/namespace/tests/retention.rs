@@ -4,9 +4,9 @@
 use super::history::file_in_volume;
 use super::model::{Run, STEPS};
 use super::*;
-use crate::env::steady::Aging;
-use crate::monitor::namespace::query::Footprint;
-use crate::wire::events::EventKind;
+use crate::namespace::query::Footprint;
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_runtime::steady::Aging;
 
 impl World {
     /// A cluster with one client, whose root volume has a history.

@@ -2,8 +2,8 @@
 
 use super::containers::add_home;
 use super::*;
-use crate::monitor::namespace::subtrees::{self, Subtree};
-use crate::monitor::namespace::trust::TrustAction;
+use crate::namespace::subtrees::{self, Subtree};
+use crate::namespace::trust::TrustAction;
 
 /// Adds `/home`, and restricts the clients `a` and `b` to it.
 fn restricted(world: World) -> (World, Ino) {

@@ -1,13 +1,13 @@
 //! Tests that tokens are redeemed once, member names are never reused, and keys never change.
 
 use super::*;
-use crate::crypto::Role;
-use crate::monitor::namespace::records::MonitorState;
-use crate::monitor::namespace::trust::{Founding, MemberKey, TrustAction, TrustOutcome};
-use crate::types::{MonitorGrant, MonitorId, Program};
-use crate::wire::peers::Profile;
-use crate::wire::servers::{Description, Drive};
-use crate::wire::trust::{Enrolling, TokenRefusal};
+use crate::namespace::records::MonitorState;
+use crate::namespace::trust::{Founding, MemberKey, TrustAction, TrustOutcome};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{MonitorGrant, MonitorId, Program};
+use okapifs_protocol::wire::peers::Profile;
+use okapifs_protocol::wire::servers::{Description, Drive};
+use okapifs_protocol::wire::trust::{Enrolling, TokenRefusal};
 
 const HASH: TokenHash = TokenHash([7; 32]);
 const HOUR_S: u64 = 3600;
@@ -282,7 +282,7 @@ fn a_machine_that_never_reported_its_server_keeps_its_labels() {
     assert!(facts_after_a_removal(before(Rule::Machines)).former_labels.is_empty());
 }
 
-fn facts_after_a_removal(program: Program) -> crate::wire::registry::Facts {
+fn facts_after_a_removal(program: Program) -> okapifs_protocol::wire::registry::Facts {
     let mut world = World::of(program, 0);
     add(&mut world, HASH, TokenRole::Client, HOUR_S);
     redeem(&mut world, HASH, "host", &[key(1)]);

@@ -5,9 +5,9 @@ use std::cell::{Cell, RefCell};
 
 use super::super::keys;
 use super::*;
-use crate::monitor::namespace::trust::TrustAction;
-use crate::monitor::store::{Pairs, StoreError};
-use crate::types::MonitorGrant;
+use crate::namespace::trust::TrustAction;
+use crate::store::{Pairs, StoreError};
+use okapifs_protocol::types::MonitorGrant;
 
 /// Wraps a state, and counts the pairs that its scans return.
 struct Counting<'a> {

@@ -2,9 +2,11 @@
 
 use bincode::{Decode, Encode};
 
-use crate::crypto::Role;
-use crate::types::{ClientPolicy, Ino, KeyHash, Timestamp, TokenGrant, TokenHash, TokenRole};
-use crate::wire::trust::{Enrolling, TokenRefusal};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{
+    ClientPolicy, Ino, KeyHash, Timestamp, TokenGrant, TokenHash, TokenRole,
+};
+use okapifs_protocol::wire::trust::{Enrolling, TokenRefusal};
 
 /// An action on members or tokens.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]

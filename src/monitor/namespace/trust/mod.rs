@@ -21,7 +21,8 @@ pub(super) mod action;
 
 use std::time::Duration;
 
-pub(crate) use self::action::{Fact, Founding, MemberKey, TrustAction, TrustOutcome};
+pub(crate) use self::action::{Fact, TrustAction, TrustOutcome};
+pub use self::action::{Founding, MemberKey};
 use super::command::Outcome;
 use super::inodes::At;
 use super::keys;
@@ -31,12 +32,12 @@ use super::query::client_policy;
 use super::records::{Authority, Client, Member, Server, Token, TokenTerms, VolumeHome};
 use super::subtrees;
 use super::txn::{Txn, exists, get, scan};
-use crate::crypto::Role;
-use crate::monitor::store::StoreError;
-use crate::types::{
+use crate::store::StoreError;
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{
     KeyHash, MonitorGrant, MonitorId, Timestamp, TokenGrant, TokenHash, TokenRole, TokenUse,
 };
-use crate::wire::trust::{Enrolling, TokenRefusal, monitor_name, server_name};
+use okapifs_protocol::wire::trust::{Enrolling, TokenRefusal, monitor_name, server_name};
 
 /// How long a token that can no longer be used is remembered.
 const REMEMBERED: Duration = Duration::from_secs(7 * 24 * 60 * 60);

@@ -15,7 +15,7 @@ use std::io;
 use std::path::Path;
 
 use super::files::Files;
-use crate::env::disk::is_full;
+use okapifs_runtime::disk::is_full;
 
 /// The copy's temporary name, until it replaces the original.
 const NAME: &str = "again";
@@ -43,7 +43,7 @@ pub(super) fn write_again(files: &Files, name: &str, lays_out: bool) -> io::Resu
 }
 
 /// Like [`write_again`], for a file in any directory. Trailing zeros become a hole.
-pub(in crate::monitor) fn write_file_again(path: &Path) -> io::Result<()> {
+pub(crate) fn write_file_again(path: &Path) -> io::Result<()> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());
     };

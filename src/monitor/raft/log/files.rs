@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::env::disk::{Access, Disk, DiskFile};
-use crate::env::system::disk;
+use okapifs_runtime::disk::{Access, Disk, DiskFile};
+use okapifs_runtime::system::disk;
 
 /// A [`Disk`] whose files stay open: the log has only a handful. Bytes become durable with
 /// [`Files::sync`], and names with [`Files::sync_dir`].

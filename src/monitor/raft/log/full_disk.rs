@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::super::room::Gauge;
-use crate::env::disk::is_full;
-use crate::types::DiskRoom;
+use okapifs_protocol::types::DiskRoom;
+use okapifs_runtime::disk::is_full;
 
 /// How often a postponed job is tried again.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);

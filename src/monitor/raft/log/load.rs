@@ -11,7 +11,7 @@ use super::files::Files;
 use super::index::{Index, Segment};
 use super::record::{self, Position, SegmentHead};
 use super::{LogError, again, segment_name, spare, vote};
-use crate::env::sometimes;
+use okapifs_runtime::sometimes;
 
 /// The result of scanning a segment.
 struct Scanned {

@@ -58,13 +58,13 @@ use std::sync::mpsc;
 use parking_lot::Mutex;
 
 use super::room::Gauge;
-use crate::env::knob;
-use crate::env::system::disk;
-use crate::env::worker::{self, Next, Queue, Thread};
-pub(in crate::monitor) use again::write_file_again;
+pub(crate) use again::write_file_again;
 use files::Files;
 use full_disk::FullDisk;
 use index::{Index, Place};
+use okapifs_runtime::knob;
+use okapifs_runtime::system::disk;
+use okapifs_runtime::worker::{self, Next, Queue, Thread};
 pub(super) use record::{Position, Record};
 use spare::Spare;
 pub(super) use vote::Vote;
@@ -87,7 +87,7 @@ impl Default for LogConfig {
 
 /// The log cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LogError {
+pub enum LogError {
     /// The disk failed.
     #[error("the Raft log cannot be read or written: {0}")]
     Io(#[from] io::Error),
@@ -296,13 +296,8 @@ impl Log {
 
 /// Returns the offset of an entry in the bytes of a log's file. The search begins with the record
 /// at the offset `from`, or else with the first.
-#[cfg(test)]
-pub(crate) fn find_entry(
-    name: &str,
-    bytes: &[u8],
-    from: Option<usize>,
-    entry: Position,
-) -> Option<usize> {
+#[cfg(any(test, feature = "testing"))]
+pub fn find_entry(name: &str, bytes: &[u8], from: Option<usize>, entry: Position) -> Option<usize> {
     let mut offset = name.ends_with(SEGMENT).then_some(from.unwrap_or(record::SEGMENT_HEAD))?;
     loop {
         let found = record::parse(bytes.get(offset..)?)?;

@@ -16,8 +16,8 @@ use crc_fast::crc32_iscsi as crc;
 
 use super::LogError;
 use super::files::Files;
-use crate::codec::fields::{u32_at, u64_at};
-pub(crate) use crate::types::Position;
+use okapifs_protocol::codec::fields::{u32_at, u64_at};
+pub(crate) use okapifs_protocol::types::Position;
 
 const MAGIC: &[u8; 8] = b"OKAPILOG";
 const VERSION: u32 = 1;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::files::Files;
-use crate::env::worker::{self, Event, Next, Queue, Thread};
+use okapifs_runtime::worker::{self, Event, Next, Queue, Thread};
 
 /// The spare's name until it is a segment.
 const NAME: &str = "spare";

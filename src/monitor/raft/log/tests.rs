@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
-use crate::env::disk::DiskSpace;
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::env::sim::disk::SimDisk;
-use crate::monitor::raft::tests::roomy;
-use crate::wire::formats::{Format, check};
+use crate::raft::tests::roomy;
+use okapifs_protocol::wire::formats::{Format, check};
+use okapifs_runtime::disk::DiskSpace;
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
+use okapifs_runtime::sim::disk::SimDisk;
 
 const SMALL: LogConfig = LogConfig { segment_bytes: 2048, cache_bytes: 1000 };
 

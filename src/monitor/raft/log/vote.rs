@@ -14,8 +14,8 @@ use crc_fast::{CrcAlgorithm, checksum};
 
 use super::files::Files;
 use super::{LogError, Position};
-use crate::wire;
-pub(crate) use crate::wire::peers::Vote;
+use okapifs_protocol::wire;
+pub(crate) use okapifs_protocol::wire::peers::Vote;
 
 /// The name of the vote file.
 pub(super) const NAME: &str = "vote";

@@ -13,8 +13,8 @@ use super::record::{self, Position, Record};
 use super::spare::Spare;
 use super::vote::{self, Vote};
 use super::{Done, segment_name};
-use crate::env::worker::{Event, Next};
-use crate::monitor::metrics;
+use crate::metrics;
+use okapifs_runtime::worker::{Event, Next};
 
 /// The maximum number of entry bytes that share one sync.
 const GROUP_BYTES: usize = 8 << 20;

@@ -2,7 +2,7 @@
 //!
 //! The leader takes a frozen view of its store, which costs nothing, and keeps serving while it
 //! streams the view's key-value pairs ([`send`]). They are sent one
-//! [`Chunk`](crate::wire::peers::Chunk) at a time, each with its own timeout. However large the
+//! [`Chunk`](okapifs_protocol::wire::peers::Chunk) at a time, each with its own timeout. However large the
 //! state is, neither end holds more than a few chunks in memory. The receiver appends the chunks to
 //! a spool file in its Raft directory ([`Receiver`]). When the last chunk has arrived and the
 //! checksum matches, it fills a new store from the file, and that store replaces the old one.
@@ -22,7 +22,8 @@ mod spool;
 mod tests;
 
 pub(super) use receive::Receiver;
-pub(crate) use receive::{remove_spool, spooled_bytes};
+pub(crate) use receive::remove_spool;
+pub use receive::spooled_bytes;
 pub(super) use send::send;
 use spool::Spool;
 
@@ -30,7 +31,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::network::DELIVERY_TIMEOUT;
-use crate::monitor::store::{Incoming, Read, StoreError, prefix_end};
+use crate::store::{Incoming, Read, StoreError, prefix_end};
 
 /// Tracks this member's outgoing snapshot transfers. The entries after a snapshot must be kept
 /// while it is sent, or the receiver would immediately need another snapshot.

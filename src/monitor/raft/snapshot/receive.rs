@@ -14,12 +14,12 @@ use super::super::state;
 use super::super::types;
 use super::spool::SPOOL;
 use super::{Spool, StateImage};
-use crate::env::disk::{Disk, remove_if_present};
-use crate::env::sometimes;
-use crate::env::system::disk;
-use crate::env::task;
-use crate::types::DiskRoom;
-use crate::wire::peers::{Answer, Chunk, Spooled, StateEnd, Vote};
+use okapifs_protocol::types::DiskRoom;
+use okapifs_protocol::wire::peers::{Answer, Chunk, Spooled, StateEnd, Vote};
+use okapifs_runtime::disk::{Disk, remove_if_present};
+use okapifs_runtime::sometimes;
+use okapifs_runtime::system::disk;
+use okapifs_runtime::task;
 
 /// Receives snapshots, one at a time.
 pub(in super::super) struct Receiver {
@@ -47,7 +47,7 @@ pub(crate) fn remove_spool(dir: &Path) -> io::Result<()> {
 }
 
 /// Returns how much of a state has arrived in `dir`, or 0 if no transfer is under way.
-pub(crate) fn spooled_bytes(dir: &Path) -> u64 {
+pub fn spooled_bytes(dir: &Path) -> u64 {
     std::fs::metadata(dir.join(SPOOL)).map_or(0, |file| file.len())
 }
 

@@ -8,11 +8,11 @@ use super::super::transport::Unreached;
 use super::super::types::{self, Snapshot};
 use super::spool::{Checksum, write_pair};
 use super::{StateImage, Transfers};
-use crate::env::knob;
-use crate::env::random::{Random, SystemRandom};
-use crate::env::task;
-use crate::monitor::store::{Read, StoreError, prefix_end};
-use crate::wire::peers::{Answer, Ask, Chunk, Spooled, StateEnd, Vote};
+use crate::store::{Read, StoreError, prefix_end};
+use okapifs_protocol::wire::peers::{Answer, Ask, Chunk, Spooled, StateEnd, Vote};
+use okapifs_runtime::knob;
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::task;
 
 /// Every chunk except the last holds at least this many bytes.
 const CHUNK_BYTES: usize = 1 << 20;

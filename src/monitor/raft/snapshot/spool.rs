@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crc_fast::{CrcAlgorithm, Digest};
 
-use crate::env::disk::{Access, Disk, DiskFile};
-use crate::monitor::store::{Incoming, Pair, StoreError};
+use crate::store::{Incoming, Pair, StoreError};
+use okapifs_runtime::disk::{Access, Disk, DiskFile};
 
 /// The file's name in the Raft directory.
 pub(super) const SPOOL: &str = "state.spool";

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use super::spool::{Checksum, SPOOL, write_pair};
 use super::*;
-use crate::env::sim::disk::SimDisk;
-use crate::env::system::disk;
-use crate::monitor::store::Pair;
+use crate::store::Pair;
+use okapifs_runtime::sim::disk::SimDisk;
+use okapifs_runtime::system::disk;
 
 fn pairs() -> Vec<Pair> {
     (0..500u32).map(|n| (n.to_be_bytes().into(), vec![n as u8; n as usize * 7].into())).collect()

@@ -11,16 +11,16 @@ use tempfile::TempDir;
 
 use super::batch::{ACTIONS_MAX, BYTES_MAX};
 use super::*;
-use crate::env::disk::DiskSpace;
-use crate::env::fixtures::copy_dir;
-use crate::monitor::namespace::command::Action;
-use crate::monitor::store::disk::DiskStore;
-use crate::monitor::store::memory::MemoryStore;
-use crate::monitor::store::{Batch, prefix_end};
-use crate::types::{Ino, ServerId, SessionId, ShardIndex, StripeId, Timestamp};
-use crate::wire;
-use crate::wire::peers::{Answer, Ask};
-use crate::wire::shards::ShardId;
+use crate::namespace::command::Action;
+use crate::store::disk::DiskStore;
+use crate::store::memory::MemoryStore;
+use crate::store::{Batch, prefix_end};
+use okapifs_protocol::types::{Ino, ServerId, SessionId, ShardIndex, StripeId, Timestamp};
+use okapifs_protocol::wire;
+use okapifs_protocol::wire::peers::{Answer, Ask};
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::disk::DiskSpace;
+use okapifs_runtime::fixtures::copy_dir;
 
 /// A transport that reaches no other member, for single-member groups.
 struct Nobody;

@@ -13,7 +13,7 @@
 //! behind those calls. So a quarter of the limit is reserved for calls that unblock others
 //! ([`gives_back`]), and the remaining calls wait here.
 //!
-//! [`Refusal::NoLeader`]: crate::wire::metadata::Refusal::NoLeader
+//! [`Refusal::NoLeader`]: okapifs_protocol::wire::metadata::Refusal::NoLeader
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,16 +23,16 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 use tokio::time::Instant;
 
-use crate::crypto::{Credentials, Identity};
-use crate::env::sometimes;
-use crate::env::system::rpc::{Caller, Connection, IN_FLIGHT_BYTES, call_cost};
-use crate::env::task;
-use crate::monitor::service::connections::{Connections, Leader};
-use crate::types::Incarnation;
-use crate::types::timing::FORWARD_TIMEOUT;
-use crate::wire::metadata::Request as Call;
-use crate::wire::peers::{Forward, Notice, Request, Response};
-use crate::wire::{decode, encode};
+use crate::service::connections::{Connections, Leader};
+use okapifs_protocol::crypto::{Credentials, Identity};
+use okapifs_protocol::types::Incarnation;
+use okapifs_protocol::types::timing::FORWARD_TIMEOUT;
+use okapifs_protocol::wire::metadata::Request as Call;
+use okapifs_protocol::wire::peers::{Forward, Notice, Request, Response};
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::net::rpc::{Caller, Connection, IN_FLIGHT_BYTES, call_cost};
+use okapifs_runtime::sometimes;
+use okapifs_runtime::task;
 
 /// How long connecting to the leader may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -318,8 +318,8 @@ fn gives_back(request: &Call) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Ino, SessionId, Slot, SlotSeq};
-    use crate::wire::mutations::{Mutation, Op};
+    use okapifs_protocol::types::{Ino, SessionId, Slot, SlotSeq};
+    use okapifs_protocol::wire::mutations::{Mutation, Op};
 
     #[test]
     fn a_request_with_a_release_among_others_gives_back() {

@@ -22,14 +22,14 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::crypto::Credentials;
-use crate::env::system::rpc::{CallError, Connection};
-use crate::env::task;
-use crate::monitor::namespace::records::{Monitor, MonitorState};
-use crate::monitor::raft::{Transport, Unreached};
-use crate::types::{Incarnation, Levels, MonitorId, OpSeq};
-use crate::wire::peers::{Answer, Ask, Request, Response};
-use crate::wire::{decode, encode};
+use crate::namespace::records::{Monitor, MonitorState};
+use crate::raft::{Transport, Unreached};
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::{Incarnation, Levels, MonitorId, OpSeq};
+use okapifs_protocol::wire::peers::{Answer, Ask, Request, Response};
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::net::rpc::{CallError, Connection};
+use okapifs_runtime::task;
 
 /// How long one attempt to connect may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! Keeps older programs out of a cluster that this one is about to [migrate](crate::monitor::migrations).
+//! Keeps older programs out of a cluster that this one is about to [migrate](crate::migrations).
 //!
 //! A monitor whose state is below the levels that it supports is in one of two situations. Either
 //! the whole cluster is that old, or this monitor has only missed the last rise. It greets the
@@ -18,13 +18,13 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::peers::Peers;
-use crate::crypto::Role;
-use crate::env::system::rpc::{ConnectError, Connection};
-use crate::monitor::namespace::query;
-use crate::monitor::namespace::records::MonitorState;
-use crate::monitor::service::config::RunError;
-use crate::monitor::store::StoreError;
-use crate::types::Levels;
+use crate::namespace::query;
+use crate::namespace::records::MonitorState;
+use crate::service::config::RunError;
+use crate::store::StoreError;
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::Levels;
+use okapifs_runtime::net::rpc::{ConnectError, Connection};
 
 /// How long a member may take to answer, and the pause between two rounds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
-use crate::env::system::files::{sync_dir, write_atomic};
-use crate::env::task;
-use crate::wire::keys::{Dealing, Part, PartsOrder};
-use crate::wire::{decode, encode};
+use okapifs_protocol::wire::keys::{Dealing, Part, PartsOrder};
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::system::files::{sync_dir, write_atomic};
+use okapifs_runtime::task;
 
 const MAGIC: &[u8] = b"OKAPIKP1";
 

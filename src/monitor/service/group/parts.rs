@@ -21,16 +21,16 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
 use super::peers::Peers;
-use crate::codec::threshold;
-use crate::crypto::random;
-use crate::crypto::volume::MasterKey;
-use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::namespace::query;
-use crate::monitor::raft::{Group, Transport};
-use crate::monitor::service::vault::LOCKED;
-use crate::types::MonitorId;
-use crate::wire::keys::{Dealing, Part, PartsOrder};
-use crate::wire::peers::{Request, Response};
+use crate::namespace::command::{Action, Outcome};
+use crate::namespace::query;
+use crate::raft::{Group, Transport};
+use crate::service::vault::LOCKED;
+use okapifs_protocol::codec::threshold;
+use okapifs_protocol::crypto::random;
+use okapifs_protocol::crypto::volume::MasterKey;
+use okapifs_protocol::types::MonitorId;
+use okapifs_protocol::wire::keys::{Dealing, Part, PartsOrder};
+use okapifs_protocol::wire::peers::{Request, Response};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the leader checks for missing and obsolete parts.

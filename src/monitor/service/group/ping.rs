@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::crypto::{Credentials, Role};
-use crate::env::system::rpc::{CallError, Connection};
-use crate::types::Incarnation;
-use crate::wire::peers::Echo;
-use crate::wire::shards::{Refusal, Request, Response};
-use crate::wire::{decode, encode};
+use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::Incarnation;
+use okapifs_protocol::wire::peers::Echo;
+use okapifs_protocol::wire::shards::{Refusal, Request, Response};
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::net::rpc::{CallError, Connection};
 
 /// How long connecting and the ping may take together.
 pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(5);

@@ -16,16 +16,16 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 use super::peers::Peers;
-use crate::crypto::{Credentials, Role};
-use crate::env::clock::Clock;
-use crate::env::random::{Random, SystemRandom};
-use crate::env::system::rpc::Connection;
-use crate::env::task::JoinSet;
-use crate::monitor::raft::Raft;
-use crate::types::{Incarnation, MonitorId};
-use crate::wire::agent::{Outcome, Request, Response};
-use crate::wire::peers::Profile;
-use crate::wire::{decode, encode};
+use crate::raft::Raft;
+use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::{Incarnation, MonitorId};
+use okapifs_protocol::wire::agent::{Outcome, Request, Response};
+use okapifs_protocol::wire::peers::Profile;
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::clock::Clock;
+use okapifs_runtime::net::rpc::Connection;
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::task::JoinSet;
 
 const TICK: Duration = Duration::from_millis(500);
 /// How long a peer may be silent. Its own agent restarts a dead monitor in less time.
@@ -230,7 +230,7 @@ pub(crate) async fn call_agent(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::at;
+    use okapifs_runtime::fixtures::at;
 
     /// The random value that adds no jitter.
     const EVEN: u64 = 25;

@@ -14,13 +14,13 @@ use futures::stream::{FuturesUnordered, StreamExt};
 
 use super::links::Expulsion;
 use super::peers::Peers;
-use crate::crypto::{Identity, Role};
-use crate::env::system::recovery::{adopt, compare};
-use crate::monitor::namespace::{query, recovery};
-use crate::monitor::raft::offline;
-use crate::monitor::store::StoreError;
-use crate::types::SignedNotice;
-use crate::wire::recovery::{OPERATOR, Report, Request, Response, State};
+use crate::namespace::{query, recovery};
+use crate::raft::offline;
+use crate::store::StoreError;
+use okapifs_protocol::crypto::{Identity, Role};
+use okapifs_protocol::types::SignedNotice;
+use okapifs_protocol::wire::recovery::{OPERATOR, Report, Request, Response, State};
+use okapifs_runtime::net::recovery::{adopt, compare};
 
 /// How long a member may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

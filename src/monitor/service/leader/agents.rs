@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use super::Leadership;
-use crate::crypto::Identity;
-use crate::monitor::namespace::query;
-use crate::monitor::namespace::trust::Fact;
-use crate::types::ServerId;
-use crate::wire::machines::Machine;
-use crate::wire::metadata::{
+use crate::namespace::query;
+use crate::namespace::trust::Fact;
+use okapifs_protocol::crypto::Identity;
+use okapifs_protocol::types::ServerId;
+use okapifs_protocol::wire::machines::Machine;
+use okapifs_protocol::wire::metadata::{
     Absence, AgentHeartbeat, AgentReport, NodeHeartbeat, Refusal, Response,
 };
-use crate::wire::registry::{FIRST_MACHINE, Registry, machine_of_agent};
+use okapifs_protocol::wire::registry::{FIRST_MACHINE, Registry, machine_of_agent};
 
 /// The leader keeps at most this many troubles per agent, and `TEXT_MAX` characters of each text.
 const TROUBLES_MAX: usize = 16;

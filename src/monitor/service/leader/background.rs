@@ -14,13 +14,13 @@ use tokio::time::MissedTickBehavior;
 use super::state::evicted;
 use super::storage::rebuild;
 use super::{Leadership, events, room, standby};
-use crate::env::sometimes;
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{SessionId, StripeId, limits};
-use crate::wire::metadata::Refusal;
-use crate::wire::servers::Listing;
+use crate::namespace::command::Action;
+use crate::namespace::query;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{SessionId, StripeId, limits};
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::servers::Listing;
+use okapifs_runtime::sometimes;
 
 const TICK: Duration = Duration::from_millis(250);
 /// A tick that is this late means that the process was stalled.

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use super::Leadership;
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::courtesy::{self, Expired};
-use crate::types::timing::SESSION_TIMEOUT;
-use crate::types::{Ino, SessionId, Timestamp};
-use crate::wire::metadata::Refusal;
+use crate::namespace::command::Action;
+use crate::namespace::courtesy::{self, Expired};
+use okapifs_protocol::types::timing::SESSION_TIMEOUT;
+use okapifs_protocol::types::{Ino, SessionId, Timestamp};
+use okapifs_protocol::wire::metadata::Refusal;
 
 /// A mount can reclaim the locks that ended in the ten minutes before its outage. It may count as
 /// attached until its session times out.

@@ -7,11 +7,11 @@ use super::Leadership;
 use super::admin::status::MONITOR_DOWN;
 use super::state::events::{Now, presence};
 use super::state::servers::full::full_bytes;
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query;
-use crate::types::{SessionId, StorageClass};
-use crate::wire::events::EventKind;
-use crate::wire::metadata::Refusal;
+use crate::namespace::command::Action;
+use crate::namespace::query;
+use okapifs_protocol::types::{SessionId, StorageClass};
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::metadata::Refusal;
 
 /// How often the leader checks for changes of status.
 const TICK: Duration = Duration::from_secs(1);

@@ -8,10 +8,10 @@
 use futures::future::try_join_all;
 
 use super::Leadership;
-use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::namespace::query;
-use crate::types::{Ino, VolumeId};
-use crate::wire::metadata::Refusal;
+use crate::namespace::command::{Action, Outcome};
+use crate::namespace::query;
+use okapifs_protocol::types::{Ino, VolumeId};
+use okapifs_protocol::wire::metadata::Refusal;
 
 /// The most actions that are submitted together. Clients wait while their entry is applied.
 const TOGETHER_MAX: usize = 16;

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use super::Leadership;
 use super::state::giving_way::{Drops, GivingWay, Shortage, Situation, yielding_bytes};
-use crate::env::sometimes;
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query;
-use crate::monitor::store::StoreError;
-use crate::types::{Ino, OpSeq, SessionId};
-use crate::wire::metadata::Refusal;
+use crate::namespace::command::Action;
+use crate::namespace::query;
+use crate::store::StoreError;
+use okapifs_protocol::types::{Ino, OpSeq, SessionId};
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_runtime::sometimes;
 
 /// How often the leader checks whether space is short.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);

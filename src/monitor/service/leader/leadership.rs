@@ -23,22 +23,22 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use super::state::State;
 use super::wait_queues::WaitQueues;
-use crate::env::clock::Clock;
-use crate::env::steady::{Aging, Reading};
-use crate::env::system::rpc::LimitedLog;
-use crate::monitor::backup::Recorder;
-use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::namespace::query;
-use crate::monitor::namespace::records::{self, MonitorState};
-use crate::monitor::raft::{self, Proof, ProposeError};
-use crate::monitor::service::consensus::Consensus;
-use crate::monitor::service::member::Member;
-use crate::monitor::service::origin::OriginId;
-use crate::monitor::store::{Store, StoreError};
-use crate::types::timing::SUSPECT_TIMEOUT;
-use crate::types::{Ino, MonitorId, SessionId};
-use crate::wire::activity::Usage;
-use crate::wire::metadata::Refusal;
+use crate::backup::Recorder;
+use crate::namespace::command::{Action, Outcome};
+use crate::namespace::query;
+use crate::namespace::records::{self, MonitorState};
+use crate::raft::{self, Proof, ProposeError};
+use crate::service::consensus::Consensus;
+use crate::service::member::Member;
+use crate::service::origin::OriginId;
+use crate::store::{Store, StoreError};
+use okapifs_protocol::types::timing::SUSPECT_TIMEOUT;
+use okapifs_protocol::types::{Ino, MonitorId, SessionId};
+use okapifs_protocol::wire::activity::Usage;
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_runtime::clock::Clock;
+use okapifs_runtime::net::rpc::LimitedLog;
+use okapifs_runtime::steady::{Aging, Reading};
 
 pub(crate) struct Leadership {
     pub(crate) term: u64,

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::Leadership;
 use super::state::stopwatches::Stopwatches;
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query;
-use crate::types::{Ino, VolumeId};
-use crate::wire::metadata::Refusal;
+use crate::namespace::command::Action;
+use crate::namespace::query;
+use okapifs_protocol::types::{Ino, VolumeId};
+use okapifs_protocol::wire::metadata::Refusal;
 
 const TICK: Duration = Duration::from_secs(1);
 

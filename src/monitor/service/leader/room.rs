@@ -1,6 +1,6 @@
 //! Refuses changes that grow the metadata when the monitors' disks are nearly full.
 //!
-//! Each monitor reserves part of its disk ([`crate::monitor::raft::room`]), and tells the leader
+//! Each monitor reserves part of its disk ([`crate::raft::room`]), and tells the leader
 //! when only the reserve is left. A change is safe once a majority has stored it. So changes that
 //! grow the metadata are allowed while a majority of the voters has space, and fail with ENOSPC
 //! otherwise. All other changes are still allowed, because deleting frees space. The exception is a
@@ -9,11 +9,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::monitor::namespace::query;
-use crate::monitor::raft::Group;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{DiskRoom, Errno, MonitorId};
-use crate::wire::mutations::Op;
+use crate::namespace::query;
+use crate::raft::Group;
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{DiskRoom, Errno, MonitorId};
+use okapifs_protocol::wire::mutations::Op;
 
 /// A voter that has been silent for this long does not count towards the majority.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,7 +96,7 @@ mod tests {
     use DiskRoom::{Enough, Full, Reserve};
 
     use super::*;
-    use crate::monitor::raft::heartbeats::Heard;
+    use crate::raft::heartbeats::Heard;
 
     /// Builds a group of voters numbered from 1, led by monitor 1. `others` gives each follower's
     /// seconds of silence and its disk space.

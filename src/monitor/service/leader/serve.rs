@@ -5,10 +5,10 @@ use std::future::Future;
 use std::sync::Arc;
 
 use super::Leadership;
-use crate::crypto::{Identity, Role};
-use crate::monitor::service::origin::Origin;
-use crate::wire::metadata::{MUTATIONS_MAX, Refusal, Request, Response};
-use crate::wire::{decode, encode, try_encode};
+use crate::service::origin::Origin;
+use okapifs_protocol::crypto::{Identity, Role};
+use okapifs_protocol::wire::metadata::{MUTATIONS_MAX, Refusal, Request, Response};
+use okapifs_protocol::wire::{decode, encode, try_encode};
 
 impl Leadership {
     /// Answers an encoded call with an encoded reply. Refuses the call as soon as the leadership

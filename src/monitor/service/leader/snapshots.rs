@@ -12,14 +12,14 @@ use futures::future::try_join_all;
 
 use super::Leadership;
 use super::state::evicted::replaces;
-use crate::crypto::Role;
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::records::Evicted;
-use crate::monitor::namespace::{holds, query};
-use crate::types::{FileKind, Ino, SessionId, VolumeId};
-use crate::wire::claims::MOUNTS_DIR;
-use crate::wire::metadata::Refusal;
-use crate::wire::mirrors::STALLED;
+use crate::namespace::command::Action;
+use crate::namespace::records::Evicted;
+use crate::namespace::{holds, query};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{FileKind, Ino, SessionId, VolumeId};
+use okapifs_protocol::wire::claims::MOUNTS_DIR;
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::mirrors::STALLED;
 
 impl Leadership {
     /// Makes a snapshot of the volume with that directory. Returns the mounts whose unsaved writes

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use super::Leadership;
 use super::state::standby::Seen;
-use crate::crypto::Identity;
-use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::namespace::query;
-use crate::monitor::namespace::records::MonitorState;
-use crate::types::MonitorId;
-use crate::wire::admin;
-use crate::wire::metadata::{AgentHeartbeat, AgentHeartbeatReply, Refusal, Response};
+use crate::namespace::command::{Action, Outcome};
+use crate::namespace::query;
+use crate::namespace::records::MonitorState;
+use okapifs_protocol::crypto::Identity;
+use okapifs_protocol::types::MonitorId;
+use okapifs_protocol::wire::admin;
+use okapifs_protocol::wire::metadata::{AgentHeartbeat, AgentHeartbeatReply, Refusal, Response};
 
 /// How often the leader checks for lost monitors.
 const TICK: Duration = Duration::from_secs(1);

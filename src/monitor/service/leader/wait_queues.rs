@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::types::Ino;
-use crate::wire::metadata::Refusal;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::metadata::Refusal;
 
 /// The number of queues that all inodes share.
 const QUEUES: u64 = 256;

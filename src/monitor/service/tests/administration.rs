@@ -1,12 +1,12 @@
 //! Tests of retried administrative commands, and of snapshots taken while mounts are unreachable.
 
 use super::*;
-use crate::monitor::namespace::query;
-use crate::types::{
+use crate::namespace::query;
+use okapifs_protocol::types::{
     ClientPolicy, MonitorGrant, Sealing, ServerChanges, TokenGrant, TokenHash, TokenRole,
     VolumeChanges, VolumeId, Weight,
 };
-use crate::wire::{mirrors, trust};
+use okapifs_protocol::wire::{mirrors, trust};
 
 /// Starts a single monitor, and connects an administrator.
 async fn start() -> (Monitors, Peer) {

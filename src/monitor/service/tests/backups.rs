@@ -1,9 +1,9 @@
 //! Tests of the leader's replies to servers that keep metadata backups or delete shards.
 
 use super::*;
-use crate::types::ShardIndex;
-use crate::wire::backup::{Ask, Progress, Turn};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::types::ShardIndex;
+use okapifs_protocol::wire::backup::{Ask, Progress, Turn};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// Asks for the next part of a backup until the leader sends one.
 async fn next_turn(custodian: &(Peer, ServerId, Epoch), progress: Option<Progress>) -> Turn {

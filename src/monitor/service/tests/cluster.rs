@@ -9,17 +9,17 @@ use parking_lot::Mutex;
 
 use super::metered::{Metered, Reads};
 use super::*;
-use crate::crypto::seal::SealKey;
-use crate::env::sim::disk::SimDisk;
-use crate::env::sim::process::{Machine, Process};
-use crate::env::sim::world;
-use crate::env::system::credentials;
-use crate::monitor::founding::{self, Founding, MemberKey};
-use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::raft::{ProposeError, RaftStatus};
-use crate::monitor::service::monitor::Monitor;
-use crate::monitor::store::memory::MemoryStore;
-use crate::monitor::store::{Read, Store, prefix_end};
+use crate::founding::{self, Founding, MemberKey};
+use crate::namespace::command::{Action, Outcome};
+use crate::raft::{ProposeError, RaftStatus};
+use crate::service::monitor::Monitor;
+use crate::store::memory::MemoryStore;
+use crate::store::{Read, Store, prefix_end};
+use okapifs_protocol::crypto::seal::SealKey;
+use okapifs_runtime::net::credentials;
+use okapifs_runtime::sim::disk::SimDisk;
+use okapifs_runtime::sim::process::{Machine, Process};
+use okapifs_runtime::sim::world;
 
 /// The certificate authority, and the machines of the monitors `m0` (the founder) to `m4`.
 pub(super) struct Cluster {

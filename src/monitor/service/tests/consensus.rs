@@ -3,16 +3,16 @@
 //! duplicates.
 
 use super::*;
-use crate::env::disk::{Access, Disk};
-use crate::env::sim::process::Work;
-use crate::env::sim::run::simulate_with_small_sizes;
-use crate::env::sim::{marks, world};
-use crate::monitor::namespace::command::{Action, Command, Outcome};
-use crate::monitor::namespace::{apply, check, query};
-use crate::monitor::raft::{Proof, ProposeError};
-use crate::monitor::store::Store;
-use crate::types::MonitorRole;
-use crate::wire::events::EventKind;
+use crate::namespace::command::{Action, Command, Outcome};
+use crate::namespace::{apply, check, query};
+use crate::raft::{Proof, ProposeError};
+use crate::store::Store;
+use okapifs_protocol::types::MonitorRole;
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_runtime::disk::{Access, Disk};
+use okapifs_runtime::sim::process::Work;
+use okapifs_runtime::sim::run::simulate_with_small_sizes;
+use okapifs_runtime::sim::{marks, world};
 
 const NOT_LEADER: ProposeError = ProposeError::NotLeader { leader: None };
 /// Free space that puts a disk into each of its three states.

@@ -1,7 +1,7 @@
 //! Tests of a follower that has more calls to forward than the leader accepts at a time.
 
 use super::*;
-use crate::env::system::rpc::{CALL_BYTES_MIN, IN_FLIGHT_BYTES};
+use okapifs_runtime::net::rpc::{CALL_BYTES_MIN, IN_FLIGHT_BYTES};
 
 #[test]
 fn a_release_does_not_queue_behind_the_calls_that_wait_for_it() {

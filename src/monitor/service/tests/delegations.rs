@@ -1,7 +1,7 @@
 //! Tests of delegations of existing directories.
 
 use super::*;
-use crate::wire::deferred_ops::{DeferredOp, Named};
+use okapifs_protocol::wire::deferred_ops::{DeferredOp, Named};
 
 const DELEGATE: Op = Op::Hold { dir: Ino::ROOT };
 const DELEGATED: Result<Reply, Errno> = Ok(Reply::Held { parent: Ino::ROOT });
@@ -52,7 +52,8 @@ fn a_recall_for_a_snapshot_does_not_prevent_the_next_delegation() {
         let mut one = Client::open_as(&cluster.credentials(Role::Client, "admin"), &monitor).await;
         assert_eq!(one.mutate(DELEGATE).await, DELEGATED);
         let name = "s".to_owned();
-        let snapshot = crate::wire::admin::Request::CreateSnapshot { directory: Ino::ROOT, name };
+        let snapshot =
+            okapifs_protocol::wire::admin::Request::CreateSnapshot { directory: Ino::ROOT, name };
         let taken = one.begin(&Request::Admin(snapshot));
         assert_eq!(one.peer.recalled().await, [Ino::ROOT]);
         one.mutate(RELEASE).await.unwrap();

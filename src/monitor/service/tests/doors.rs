@@ -1,8 +1,8 @@
 //! Tests of which callers a monitor's port serves, and when.
 
 use super::*;
-use crate::crypto::Identity;
-use crate::wire::peers;
+use okapifs_protocol::crypto::Identity;
+use okapifs_protocol::wire::peers;
 
 #[test]
 fn a_removed_monitor_cannot_forward_calls() {

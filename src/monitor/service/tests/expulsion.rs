@@ -1,13 +1,13 @@
 //! Tests of which replies from its peers make a monitor exit, and which do not.
 
 use super::*;
-use crate::env::system::rpc::Listener;
-use crate::env::system::rpc::{self, Caller};
-use crate::monitor::raft::Transport;
-use crate::monitor::service::group::links::Expulsion;
-use crate::monitor::service::group::links::Links;
-use crate::types::{MonitorId, OpSeq};
-use crate::wire::peers::{Ask, Response};
+use crate::raft::Transport;
+use crate::service::group::links::Expulsion;
+use crate::service::group::links::Links;
+use okapifs_protocol::types::{MonitorId, OpSeq};
+use okapifs_protocol::wire::peers::{Ask, Response};
+use okapifs_runtime::net::rpc::Listener;
+use okapifs_runtime::net::rpc::{self, Caller};
 use std::sync::Arc;
 
 /// A peer that gives one answer to everything.

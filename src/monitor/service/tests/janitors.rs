@@ -1,7 +1,7 @@
 //! A janitor's short sessions delay no other client and leave no garbage.
 
 use super::*;
-use crate::wire::servers::{Inventory, Listing};
+use okapifs_protocol::wire::servers::{Inventory, Listing};
 
 #[test]
 fn a_new_leader_does_not_wait_for_a_janitor() {
@@ -32,7 +32,8 @@ fn servers_list_the_stripes_of_a_session_however_short_it_was() {
         let (peer, server, epoch) = server(&monitors.cluster, &monitors.running[0], "a").await;
         let asked_for = async || peer.heartbeat(quiet_heartbeat(server, epoch)).await.list;
         assert_eq!(asked_for().await, Some(Listing::ALL));
-        let (from, to, as_of) = (Listing::ALL.first(), Listing::ALL.end(), crate::types::OpSeq(1));
+        let (from, to, as_of) =
+            (Listing::ALL.first(), Listing::ALL.end(), okapifs_protocol::types::OpSeq(1));
         let nothing = Inventory { server, epoch, as_of, from, to, shards: Vec::new() };
         peer.call(&Request::Inventory(nothing)).await;
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::crypto::Identity;
-use crate::monitor::namespace::query;
-use crate::monitor::service::connections::Leader;
-use crate::types::{OpSeq, ServerState, ShardIndex};
-use crate::wire::peers;
-use crate::wire::servers::{Compared, Inventory, Listing};
-use crate::wire::shards::ShardId;
+use crate::namespace::query;
+use crate::service::connections::Leader;
+use okapifs_protocol::crypto::Identity;
+use okapifs_protocol::types::{OpSeq, ServerState, ShardIndex};
+use okapifs_protocol::wire::peers;
+use okapifs_protocol::wire::servers::{Compared, Inventory, Listing};
+use okapifs_protocol::wire::shards::ShardId;
 
 #[test]
 fn a_follower_forwards_calls_and_recalls() {

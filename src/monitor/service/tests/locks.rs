@@ -1,8 +1,8 @@
 //! Tests that lock waits are served in order, survive a failover, and do not last forever.
 
 use super::*;
-use crate::types::{LockKind, LockMode, LockOwner, LockRange, LockRequest};
-use crate::wire::locks::{Awaited, LockWait, SetLock};
+use okapifs_protocol::types::{LockKind, LockMode, LockOwner, LockRange, LockRequest};
+use okapifs_protocol::wire::locks::{Awaited, LockWait, SetLock};
 
 pub(super) fn exclusive(ino: Ino, owner: u64) -> LockRequest {
     let (kind, range) = (LockKind::Posix, LockRange::WHOLE);

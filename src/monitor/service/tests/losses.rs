@@ -1,9 +1,9 @@
 //! Tests that the leader orders lost shards to be rebuilt, and tracks them until they are stored.
 
 use super::*;
-use crate::types::ShardIndex;
-use crate::wire::servers::{Inventory, Listing};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::types::ShardIndex;
+use okapifs_protocol::wire::servers::{Inventory, Listing};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// Sends a server's heartbeats until it is told to rebuild the shard.
 async fn ordered((peer, server, epoch): &(Peer, ServerId, Epoch), shard: ShardId) {

@@ -2,10 +2,10 @@
 
 use super::cluster::Host;
 use super::*;
-use crate::monitor::namespace::query;
-use crate::monitor::service::group::peers::profile;
-use crate::types::{Levels, MonitorRole};
-use crate::wire::peers;
+use crate::namespace::query;
+use crate::service::group::peers::profile;
+use okapifs_protocol::types::{Levels, MonitorRole};
+use okapifs_protocol::wire::peers;
 
 impl Monitors {
     /// Sends an administrative request to the leader.

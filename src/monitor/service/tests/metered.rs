@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::monitor::store::memory::MemoryStore;
-use crate::monitor::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError};
+use crate::store::memory::MemoryStore;
+use crate::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError};
 
 /// The number of records read, by the first letter of their keys.
 #[derive(Default)]

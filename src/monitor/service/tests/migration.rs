@@ -5,10 +5,10 @@
 
 use super::membership::refusal;
 use super::*;
-use crate::monitor::namespace::check::state_hash;
-use crate::monitor::namespace::{backup, query};
-use crate::monitor::store::Store;
-use crate::types::Levels;
+use crate::namespace::check::state_hash;
+use crate::namespace::{backup, query};
+use crate::store::Store;
+use okapifs_protocol::types::Levels;
 
 const OUTDATED: u32 = Levels::OURS.oldest - 1;
 

@@ -35,28 +35,30 @@ mod trust;
 
 use self::cluster::{Cluster, Monitors, Running, until};
 use super::*;
-use crate::crypto::{Authority, Credentials, Role};
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::fixtures::issue;
-use crate::env::random::{Random, SystemRandom};
-use crate::env::sim::run::simulate;
-use crate::env::system::rpc::{Connection, serve_echo};
-use crate::env::task;
-use crate::types::timing::{GRANT_TERM, RECALL_TIMEOUT, SESSION_TIMEOUT};
-use crate::types::{ClusterId, DiskRoom, Incarnation, MonitorId, Width};
-use crate::types::{
+use okapifs_protocol::crypto::{Authority, Credentials, Role};
+use okapifs_protocol::types::timing::{GRANT_TERM, RECALL_TIMEOUT, SESSION_TIMEOUT};
+use okapifs_protocol::types::{ClusterId, DiskRoom, Incarnation, MonitorId, Width};
+use okapifs_protocol::types::{
     Codec, DataVersion, Epoch, Errno, FileKind, Ino, Program, ServerId, SessionId, ShardHash,
     ShardPlace, Slot, SlotSeq, StripeId, StripePiece, StripeRecord, Timestamp,
 };
-use crate::wire::leases::{Aftermath, GiveBack};
-use crate::wire::metadata::{Attach, ClientInfo, Notice, Renew, Request, Response};
-use crate::wire::mutations::{
+use okapifs_protocol::wire::leases::{Aftermath, GiveBack};
+use okapifs_protocol::wire::metadata::{Attach, ClientInfo, Notice, Renew, Request, Response};
+use okapifs_protocol::wire::mutations::{
     Commit, CommitPiece, Create, Mutation, Op, PieceOutcome, Removed, Reply, XattrMode,
 };
-use crate::wire::queries::{Answer, Query};
-use crate::wire::servers::{Heartbeat, HeartbeatReply, Register, Scrubbed, Usage, Witnessed};
-use crate::wire::{admin, shards};
-use crate::wire::{decode, encode};
+use okapifs_protocol::wire::queries::{Answer, Query};
+use okapifs_protocol::wire::servers::{
+    Heartbeat, HeartbeatReply, Register, Scrubbed, Usage, Witnessed,
+};
+use okapifs_protocol::wire::{admin, shards};
+use okapifs_protocol::wire::{decode, encode};
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_runtime::fixtures::issue;
+use okapifs_runtime::net::rpc::{Connection, serve_echo};
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::sim::run::simulate;
+use okapifs_runtime::task;
 
 const LONG: Duration = Duration::from_secs(30);
 const CLUSTER: ClusterId = ClusterId(0xabc);
@@ -468,10 +470,10 @@ fn a_mutation_that_is_too_long_for_the_log_is_refused() {
         let (cluster, monitor) = Cluster::new().started().await;
         let mut client = Client::open(&cluster, &monitor).await;
         let file = client.create(b"file").await;
-        let limit = crate::types::limits::FRAME_HEADER_MAX as usize;
+        let limit = okapifs_protocol::types::limits::FRAME_HEADER_MAX as usize;
         for spare in [200, 80, 70, MIB] {
             let request = client.request(vec![set_xattr(file, b"user.a", vec![0; limit - spare])]);
-            let Some(header) = crate::wire::try_encode(&request) else { continue };
+            let Some(header) = okapifs_protocol::wire::try_encode(&request) else { continue };
             let answer = ask(client.peer.connection.clone(), header).await;
             assert!(
                 matches!(answer, Response::Refused(Refusal::Malformed(_)))
@@ -490,7 +492,7 @@ fn a_query_whose_answer_is_too_long_is_refused() {
         let (cluster, monitor) = Cluster::new().started().await;
         let mut client = Client::open(&cluster, &monitor).await;
         let (ino, name) = (client.create(b"file").await, b"user.a".to_vec());
-        let value = vec![7; crate::types::limits::XATTR_VALUE_MAX];
+        let value = vec![7; okapifs_protocol::types::limits::XATTR_VALUE_MAX];
         client.mutate(set_xattr(ino, &name, value)).await.unwrap();
         let queries = vec![Query::GetXattr { ino, name }; 100];
         let request = Request::Query { session: client.session, queries };

@@ -2,9 +2,9 @@
 //! caller's certificate.
 
 use super::*;
-use crate::types::OpSeq;
-use crate::wire::servers::{Compared, Heartbeat, Inventory, Listing};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::types::OpSeq;
+use okapifs_protocol::wire::servers::{Compared, Heartbeat, Inventory, Listing};
+use okapifs_protocol::wire::shards::ShardId;
 
 const NOT_OWNER: Response = Response::Refused(Refusal::NotOwner);
 

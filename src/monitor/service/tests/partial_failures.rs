@@ -2,9 +2,9 @@
 
 use super::consensus::padded_event;
 use super::*;
-use crate::env::sim::net::Flaw;
-use crate::env::sim::run::simulate_with_small_sizes;
-use crate::env::sim::{DiskErrors, world};
+use okapifs_runtime::sim::net::Flaw;
+use okapifs_runtime::sim::run::simulate_with_small_sizes;
+use okapifs_runtime::sim::{DiskErrors, world};
 
 /// Long enough for a test of the disk to begin and to count as hung, and for 15 s of lag.
 const MINUTE: Duration = Duration::from_secs(60);

@@ -2,7 +2,7 @@
 //! older state.
 
 use super::*;
-use crate::types::OpSeq;
+use okapifs_protocol::types::OpSeq;
 
 const FIRST: OpSeq = OpSeq(2 << 44);
 

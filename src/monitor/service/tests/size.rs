@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::*;
-use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::store::Read;
-use crate::types::{Health, ServerChanges, ServerDuty, ShardIndex, VolumeChanges, VolumeId};
-use crate::wire::servers::{Inventory, Listing};
-use crate::wire::shards::ShardId;
+use crate::namespace::command::{Action, Outcome};
+use crate::namespace::query;
+use crate::service::leader::Leadership;
+use crate::store::Read;
+use okapifs_protocol::types::{
+    Health, ServerChanges, ServerDuty, ShardIndex, VolumeChanges, VolumeId,
+};
+use okapifs_protocol::wire::servers::{Inventory, Listing};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// The key prefixes of stripes, their shards and their references.
 const PER_STRIPE: &[u8] = b"SRF";

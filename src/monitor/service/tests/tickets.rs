@@ -1,8 +1,8 @@
 //! Tests of the tickets that tell servers what a session may do.
 
 use super::*;
-use crate::types::{Operation, SignedTicket, TicketKey};
-use crate::wire::metadata::Renewed;
+use okapifs_protocol::types::{Operation, SignedTicket, TicketKey};
+use okapifs_protocol::wire::metadata::Renewed;
 
 impl Client {
     async fn renewed(&self, placement_version: u64, tickets: bool) -> Renewed {

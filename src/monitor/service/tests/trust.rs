@@ -2,16 +2,16 @@
 
 use super::locks::exclusive;
 use super::*;
-use crate::crypto::volume::MasterKey;
-use crate::crypto::{Invited, NewKey, Token};
-use crate::env::system::credentials;
-use crate::env::system::renewal::Renewal;
-use crate::monitor::founding;
-use crate::types::{
+use crate::founding;
+use okapifs_protocol::crypto::volume::MasterKey;
+use okapifs_protocol::crypto::{Invited, NewKey, Token};
+use okapifs_protocol::types::{
     ClientPolicy, LockMode, LockRequest, MonitorGrant, OpSeq, Operation, TokenGrant, TokenRole,
     VolumeId,
 };
-use crate::wire::trust::{self, Join, Joined, TokenRefusal};
+use okapifs_protocol::wire::trust::{self, Join, Joined, TokenRefusal};
+use okapifs_runtime::net::credentials;
+use okapifs_runtime::net::renewal::Renewal;
 
 const MONTHS_S: i64 = 60 * 24 * 60 * 60;
 

@@ -18,8 +18,8 @@
 //! because [`stripe::encrypt`] generates the 128-bit salt itself. The nonce is the block number.
 //! SIV has no nonce, and reveals only whether two values in the same place are equal.
 
-pub(crate) mod names;
-pub(crate) mod stripe;
+pub mod names;
+pub mod stripe;
 
 use data_encoding::HEXLOWER_PERMISSIVE as HEX;
 use ring::hkdf::{HKDF_SHA256, Salt};
@@ -32,10 +32,10 @@ const FILE_MARK: &str = "okapifs-master-key-1";
 const FILE_DIGITS: usize = 128;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct MasterKey(pub(crate) Secret);
+pub struct MasterKey(pub Secret);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum KeyFileError {
+pub enum KeyFileError {
     #[error("this file holds no key: name the file that `okapifs key save` wrote")]
     NoKey,
     #[error("that key is damaged or mistyped: compare it with another copy")]
@@ -53,23 +53,23 @@ fn derive(from: &Secret, salt: &[u8], purpose: &[&[u8]]) -> Secret {
 }
 
 impl MasterKey {
-    pub(crate) fn of_contents(&self, id: KeyId) -> Secret {
+    pub fn of_contents(&self, id: KeyId) -> Secret {
         derive(&self.0, &[], &[b"contents", &id.volume.0.to_le_bytes(), &id.birth.0.to_le_bytes()])
     }
 
-    pub(crate) fn of_names(&self, volume: VolumeId) -> Secret {
+    pub fn of_names(&self, volume: VolumeId) -> Secret {
         derive(&self.0, &[], &[b"names", &volume.0.to_le_bytes()])
     }
 
     /// Returns a value that identifies this key without revealing anything else about it.
-    pub(crate) fn fingerprint(&self) -> u128 {
+    pub fn fingerprint(&self) -> u128 {
         let derived = derive(&self.0, &[], &[b"fingerprint"]);
         u128::from_be_bytes(*derived.0.first_chunk().expect("32 bytes"))
     }
 
     /// Returns the key file: a marker, the cluster, the key and its fingerprint. It is text, so
     /// that it can be printed and typed in again.
-    pub(crate) fn to_file(&self, cluster: ClusterId) -> Zeroizing<String> {
+    pub fn to_file(&self, cluster: ClusterId) -> Zeroizing<String> {
         let before = format!("{FILE_MARK}\n{:032x}", cluster.0);
         let key = Zeroizing::new(HEX.encode(&self.0.0));
         Zeroizing::new(
@@ -79,7 +79,7 @@ impl MasterKey {
 
     /// Parses a key file, even one that was typed in from paper. It searches for 64 digits that are
     /// followed by their fingerprint, so surrounding text does no harm.
-    pub(crate) fn from_file(text: &str) -> Result<(ClusterId, Self), KeyFileError> {
+    pub fn from_file(text: &str) -> Result<(ClusterId, Self), KeyFileError> {
         let digits = hex_digits(text);
         let number = |digits: &[u8]| u128::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
         let found = digits.windows(FILE_DIGITS).find_map(|window| {

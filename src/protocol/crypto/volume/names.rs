@@ -15,40 +15,40 @@ use super::derive;
 use crate::types::sealed::{NAME_MARK, NAME_PADDING};
 use crate::types::{Ino, Secret};
 
-pub(crate) struct NameKey(Zeroizing<Vec<u8>>);
+pub struct NameKey(Zeroizing<Vec<u8>>);
 
 impl NameKey {
-    pub(crate) fn new(of_names: &Secret) -> Self {
+    pub fn new(of_names: &Secret) -> Self {
         let [mac, ctr] = [b"mac", b"ctr"].map(|half| derive(of_names, &[], &[half]));
         Self(Zeroizing::new([&mac.0[..], &ctr.0[..]].concat()))
     }
 
-    pub(crate) fn encrypt_name(&self, dir: Ino, name: &[u8]) -> Vec<u8> {
+    pub fn encrypt_name(&self, dir: Ino, name: &[u8]) -> Vec<u8> {
         let mut padded = name.to_vec();
         padded.resize(name.len().next_multiple_of(NAME_PADDING), 0);
         [&[NAME_MARK], BASE64.encode(&self.encrypt(b"name", dir, &padded)).as_bytes()].concat()
     }
 
-    pub(crate) fn decrypt_name(&self, dir: Ino, encrypted: &[u8]) -> Option<Vec<u8>> {
+    pub fn decrypt_name(&self, dir: Ino, encrypted: &[u8]) -> Option<Vec<u8>> {
         let encrypted = BASE64.decode(encrypted.strip_prefix(&[NAME_MARK])?).ok()?;
         let mut name = self.decrypt(b"name", dir, &encrypted)?;
         name.truncate(name.iter().rposition(|byte| *byte != 0)? + 1);
         Some(name)
     }
 
-    pub(crate) fn encrypt_target(&self, link: Ino, target: &[u8]) -> Vec<u8> {
+    pub fn encrypt_target(&self, link: Ino, target: &[u8]) -> Vec<u8> {
         BASE64.encode(&self.encrypt(b"target", link, target)).into_bytes()
     }
 
-    pub(crate) fn decrypt_target(&self, link: Ino, encrypted: &[u8]) -> Option<Vec<u8>> {
+    pub fn decrypt_target(&self, link: Ino, encrypted: &[u8]) -> Option<Vec<u8>> {
         self.decrypt(b"target", link, &BASE64.decode(encrypted).ok()?)
     }
 
-    pub(crate) fn encrypt_value(&self, ino: Ino, name: &[u8], value: &[u8]) -> Vec<u8> {
+    pub fn encrypt_value(&self, ino: Ino, name: &[u8], value: &[u8]) -> Vec<u8> {
         self.encrypt(&[b"xattr ", name].concat(), ino, value)
     }
 
-    pub(crate) fn decrypt_value(&self, ino: Ino, name: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
+    pub fn decrypt_value(&self, ino: Ino, name: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
         self.decrypt(&[b"xattr ", name].concat(), ino, encrypted)
     }
 

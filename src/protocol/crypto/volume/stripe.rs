@@ -11,10 +11,10 @@ use crate::types::{KeyId, Seal, Secret, limits};
 const BLOCK: usize = limits::BLOCK as usize;
 
 /// Decrypts the blocks of one stripe.
-pub(crate) struct StripeKey(LessSafeKey);
+pub struct StripeKey(LessSafeKey);
 
 /// Encrypts `content` into `payload`, which is as long as `sealed::payload_bytes` says.
-pub(crate) fn encrypt((id, key): (KeyId, &Secret), content: &[u8], payload: &mut [u8]) -> Seal {
+pub fn encrypt((id, key): (KeyId, &Secret), content: &[u8], payload: &mut [u8]) -> Seal {
     let mut seal = Seal { key: id, salt: [0; 16] };
     random::fill(&mut seal.salt);
     let key = StripeKey::new(key, &seal);
@@ -30,7 +30,7 @@ pub(crate) fn encrypt((id, key): (KeyId, &Secret), content: &[u8], payload: &mut
 }
 
 impl StripeKey {
-    pub(crate) fn new(of_contents: &Secret, seal: &Seal) -> Self {
+    pub fn new(of_contents: &Secret, seal: &Seal) -> Self {
         let key = derive(of_contents, &seal.salt, &[b"stripe"]);
         Self(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key.0).expect("32 bytes")))
     }
@@ -38,14 +38,14 @@ impl StripeKey {
     /// Decrypts a block in place. Returns false, and leaves garbage, unless the block and its tag
     /// were encrypted at that position.
     #[must_use]
-    pub(crate) fn decrypt(&self, number: u32, block: &mut [u8], tag: &[u8]) -> bool {
+    pub fn decrypt(&self, number: u32, block: &mut [u8], tag: &[u8]) -> bool {
         Tag::try_from(tag).is_ok_and(|tag| {
             self.0.open_in_place_separate_tag(nonce(number), Aad::empty(), tag, block, 0..).is_ok()
         })
     }
 
     /// Decrypts a block whose tag is lost. GCM XORs a key stream, so encrypting again decrypts.
-    pub(crate) fn decrypt_unchecked(&self, number: u32, block: &mut [u8]) {
+    pub fn decrypt_unchecked(&self, number: u32, block: &mut [u8]) {
         // The tag must be discarded, because a second tag for the same nonce would allow forgeries.
         let _tag = self.apply(number, block);
     }

@@ -7,13 +7,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{MonitorLinks, Pause, Target};
-use crate::env::system::rpc::{CallError, ConnectError};
-use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::{decode, encode};
+use crate::net::rpc::{CallError, ConnectError};
+use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
+use okapifs_protocol::wire::{decode, encode};
 
 /// Why monitors did not answer.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum AskError {
+pub enum AskError {
     #[error(transparent)]
     Unreachable(#[from] ConnectError),
     /// The monitor that was asked did not answer.
@@ -31,7 +31,7 @@ impl MonitorLinks {
     /// Sends a request to the leader, and retries until it is answered. If a monitor does not
     /// answer within `attempt`, another one is tried. While no monitor is reachable or there is no
     /// leader, retries continue for `timeout`. The answer is never `Refused(NoLeader)`.
-    pub(crate) async fn ask(
+    pub async fn ask(
         &self,
         request: &Request,
         attempt: Duration,
@@ -59,8 +59,8 @@ impl MonitorLinks {
                         AskError::NoLeader
                     }
                     Ok(answer) => {
-                        #[cfg(test)]
-                        crate::env::sim::process::answered(request, &answer);
+                        #[cfg(any(test, feature = "testing"))]
+                        crate::sim::process::answered(request, &answer);
                         return Ok(answer);
                     }
                     Err(_) => return Err(AskError::Garbage),

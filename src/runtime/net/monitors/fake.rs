@@ -7,27 +7,27 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use crate::crypto::{Authority, Credentials, Role};
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::system::rpc::{Answer, Caller, Listener, Service};
-use crate::types::{ClusterId, Incarnation};
-use crate::wire::metadata::{Notice, Refusal, Request, Response};
-use crate::wire::{decode, encode};
+use crate::clock::{Clock, SystemClock};
+use crate::net::rpc::{Answer, Caller, Listener, Service};
+use okapifs_protocol::crypto::{Authority, Credentials, Role};
+use okapifs_protocol::types::{ClusterId, Incarnation};
+use okapifs_protocol::wire::metadata::{Notice, Refusal, Request, Response};
+use okapifs_protocol::wire::{decode, encode};
 
 /// A certificate authority that issues credentials for any role.
-pub(crate) struct FakeCluster(Authority);
+pub struct FakeCluster(Authority);
 
 impl FakeCluster {
-    pub(crate) fn new(id: u128) -> Self {
+    pub fn new(id: u128) -> Self {
         Self(Authority::create(ClusterId(id), SystemClock::new().now()).unwrap())
     }
 
-    pub(crate) fn credentials(&self, role: Role) -> Credentials {
+    pub fn credentials(&self, role: Role) -> Credentials {
         let issued = self.0.issue(role, "somebody", SystemClock::new().now()).unwrap();
         Credentials::from_pem(self.0.cert_pem(), &issued.cert_pem, &issued.key_pem).unwrap()
     }
 
-    pub(crate) fn monitor(&self, mode: Mode) -> FakeMonitor {
+    pub fn monitor(&self, mode: Mode) -> FakeMonitor {
         let listener = Listener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_address().to_string();
         let (sender, asked) = mpsc::unbounded_channel();
@@ -41,7 +41,7 @@ impl FakeCluster {
 
 /// How a fake monitor responds to calls.
 #[derive(Clone, Copy)]
-pub(crate) enum Mode {
+pub enum Mode {
     /// Answers with `Done`.
     Answers,
     /// Answers that there is no leader.
@@ -51,16 +51,17 @@ pub(crate) enum Mode {
 }
 
 /// A fake monitor, which runs until it is dropped.
-pub(crate) struct FakeMonitor {
-    pub(crate) address: String,
-    pub(crate) asked: mpsc::UnboundedReceiver<Request>,
+pub struct FakeMonitor {
+    pub address: String,
+    pub asked: mpsc::UnboundedReceiver<Request>,
     service: Arc<Fake>,
+    #[cfg_attr(not(test), expect(dead_code, reason = "dropping it stops the monitor"))]
     shutdown: watch::Sender<bool>,
 }
 
 impl FakeMonitor {
     /// Announces the leader on all current and future connections.
-    pub(crate) fn announce(&self, term: u64, leader: &str) {
+    pub fn announce(&self, term: u64, leader: &str) {
         let notice = encode(&Notice::Leader { term, address: leader.to_owned() });
         let mut state = self.service.state.lock();
         state.callers.iter().for_each(|caller| caller.notify(notice.clone()));
@@ -68,12 +69,14 @@ impl FakeMonitor {
     }
 
     /// Sends the addresses of the monitors on all current connections.
+    #[cfg(test)]
     pub(crate) fn introduce(&self, monitors: &[String]) {
         let notice = encode(&Notice::Monitors(monitors.to_vec()));
         let state = self.service.state.lock();
         state.callers.iter().for_each(|caller| caller.notify(notice.clone()));
     }
 
+    #[cfg(test)]
     pub(crate) fn stop(&self) {
         self.shutdown.send_replace(true);
     }

@@ -16,8 +16,8 @@
 //! [`MonitorLinks::ask`] is for callers that have no state to report to a new leader first.
 
 mod ask;
-#[cfg(test)]
-pub(crate) mod fake;
+#[cfg(any(test, feature = "testing"))]
+pub mod fake;
 mod pause;
 mod route;
 #[cfg(test)]
@@ -31,16 +31,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 
-pub(crate) use self::ask::AskError;
-pub(crate) use self::pause::Pause;
+pub use self::ask::AskError;
+pub use self::pause::Pause;
 use self::route::{Choice, Route};
-use crate::crypto::{Credentials, Role};
-use crate::env::system::recovery;
-use crate::env::system::rpc::{ConnectError, Connection};
-use crate::env::task::JoinSet;
-use crate::types::{Incarnation, RecoveryNotice};
-use crate::wire::metadata::{Notice, Request};
-use crate::wire::{decode, encode};
+use crate::net::recovery;
+use crate::net::rpc::{ConnectError, Connection};
+use crate::task::JoinSet;
+use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::{Incarnation, RecoveryNotice};
+use okapifs_protocol::wire::metadata::{Notice, Request};
+use okapifs_protocol::wire::{decode, encode};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
@@ -51,7 +51,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 const FIRST_INCARNATION: Incarnation = Incarnation(1);
 
 /// Connections to all monitors that are known. They end when this is dropped.
-pub(crate) struct MonitorLinks(Arc<Shared>);
+pub struct MonitorLinks(Arc<Shared>);
 
 struct Shared {
     credentials: Credentials,
@@ -88,7 +88,7 @@ struct Link {
 /// term. The caller must then resend its unanswered requests, and any state that monitors keep only
 /// in memory.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
+pub struct Target {
     pub connection: Connection,
     address: String,
     /// See [`Choice::term`].
@@ -99,7 +99,7 @@ impl MonitorLinks {
     /// Starts connecting to `addresses` (`host:port`), and later to the monitors that they name.
     /// The receiver gets the monitors' notices. `incarnation` is the cluster's incarnation, or 0 if
     /// unknown. Needs a tokio runtime.
-    pub(crate) fn start(
+    pub fn start(
         addresses: &[String],
         credentials: Credentials,
         incarnation: Incarnation,
@@ -133,13 +133,13 @@ impl MonitorLinks {
 
     /// Waits up to `timeout` for a connection to any monitor. Fails early if all monitors have
     /// failed with permanent errors.
-    pub(crate) async fn connected(&self, timeout: Duration) -> Result<(), ConnectError> {
+    pub async fn connected(&self, timeout: Duration) -> Result<(), ConnectError> {
         self.connected_unless(|error| !error.may_pass(), timeout).await
     }
 
     /// Like [`Self::connected`], but fails fast. It waits for a retry only after a timeout, because
     /// the host may just be busy.
-    pub(crate) async fn connected_at_once(&self, timeout: Duration) -> Result<(), ConnectError> {
+    pub async fn connected_at_once(&self, timeout: Duration) -> Result<(), ConnectError> {
         let is_final = |error: &ConnectError| !matches!(error, ConnectError::TimedOut { .. });
         self.connected_unless(is_final, timeout).await
     }
@@ -177,27 +177,27 @@ impl MonitorLinks {
     }
 
     /// Where calls should go; `None` while no monitor is connected.
-    pub(crate) fn target(&self) -> watch::Receiver<Option<Target>> {
+    pub fn target(&self) -> watch::Receiver<Option<Target>> {
         self.0.target.subscribe()
     }
 
     /// Why the last attempt to connect failed.
-    pub(crate) fn failure(&self) -> watch::Receiver<Option<ConnectError>> {
+    pub fn failure(&self) -> watch::Receiver<Option<ConnectError>> {
         self.0.failure.subscribe()
     }
 
     /// Watches the `host:port` of the monitors that were reached at their announced addresses.
-    pub(crate) fn reached(&self) -> watch::Receiver<Vec<String>> {
+    pub fn reached(&self) -> watch::Receiver<Vec<String>> {
         self.0.reached.subscribe()
     }
 
     /// Returns the cluster's latest known incarnation.
-    pub(crate) fn incarnation(&self) -> Incarnation {
+    pub fn incarnation(&self) -> Incarnation {
         self.0.incarnation()
     }
 
     /// Returns the `host:port` of all known monitors, the connected ones first.
-    pub(crate) fn addresses(&self) -> Vec<String> {
+    pub fn addresses(&self) -> Vec<String> {
         let state = self.0.state.lock();
         let mut links: Vec<_> = state.links.iter().collect();
         links.sort_by_key(|(address, link)| (link.connection.is_none(), *address));
@@ -205,19 +205,19 @@ impl MonitorLinks {
     }
 
     /// Records a complete list of the monitors, which one of them has sent.
-    pub(crate) fn learn(&self, addresses: &[String]) {
+    pub fn learn(&self, addresses: &[String]) {
         self.0.learn_all(addresses);
     }
 
     /// Reports that the target does not answer. Its connection is reopened, and calls go to another
     /// monitor meanwhile.
-    pub(crate) fn silent(&self, target: &Target) {
+    pub fn silent(&self, target: &Target) {
         target.connection.close();
         self.0.lost(&target.address, &target.connection);
     }
 
     /// Reports that the target has answered that there is no leader.
-    pub(crate) fn refused(&self, target: &Target) {
+    pub fn refused(&self, target: &Target) {
         self.0.state.lock().route.refused(&target.address);
         self.0.choose();
     }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::env::random::{Random, SystemRandom};
+use crate::random::{Random, SystemRandom};
 
 /// The range of delays between retries while there is no leader.
 const ELECTION_DELAY_MIN: Duration = Duration::from_millis(20);
 const ELECTION_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// An exponentially growing delay. Random jitter keeps processes from retrying at the same moment.
-pub(crate) struct Pause {
+pub struct Pause {
     next: Duration,
     most: Duration,
 }
@@ -21,7 +21,7 @@ impl Pause {
     }
 
     /// Returns the backoff for waiting until a leader is elected.
-    pub(crate) fn for_election() -> Self {
+    pub fn for_election() -> Self {
         Self::new(ELECTION_DELAY_MIN, ELECTION_DELAY_MAX)
     }
 
@@ -33,7 +33,7 @@ impl Pause {
     }
 
     /// Sleeps for the next delay.
-    pub(crate) async fn rest(&mut self) {
+    pub async fn rest(&mut self) {
         tokio::time::sleep(self.take()).await;
     }
 }

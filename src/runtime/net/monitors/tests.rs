@@ -7,9 +7,9 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::fake::{FakeCluster, FakeMonitor, Mode};
 use super::*;
-use crate::crypto::Role;
-use crate::types::SessionId;
-use crate::wire::metadata::{Request, Response};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::SessionId;
+use okapifs_protocol::wire::metadata::{Request, Response};
 
 /// Longer than any test may take. No test relies on this timeout expiring.
 const LONG: Duration = Duration::from_secs(60);

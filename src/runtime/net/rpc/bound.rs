@@ -10,13 +10,13 @@ use tokio::net::{TcpListener, UnixListener, UnixStream};
 
 use super::link::Stream;
 use super::{local, socket};
-use crate::env::simulated;
+use crate::simulated;
 
 #[derive(Debug)]
 pub(super) enum Bound {
     System(std::net::TcpListener, Option<std::os::unix::net::UnixListener>),
-    #[cfg(test)]
-    Simulated(crate::env::sim::net::Port),
+    #[cfg(any(test, feature = "testing"))]
+    Simulated(crate::sim::net::Port),
 }
 
 /// An accepted connection.
@@ -31,7 +31,7 @@ impl Bound {
     pub(super) fn new(address: &str) -> io::Result<(Self, SocketAddr)> {
         simulated!(process => {
             let address = address.parse().map_err(io::Error::other)?;
-            let (port, address) = crate::env::sim::net::listen(&process, address);
+            let (port, address) = crate::sim::net::listen(&process, address);
             Ok((Self::Simulated(port), address))
         });
         let port = std::net::TcpListener::bind(address)?;
@@ -65,7 +65,7 @@ impl Bound {
                 });
                 Ok(stream::select(tcp, unix).boxed())
             }
-            #[cfg(test)]
+            #[cfg(any(test, feature = "testing"))]
             Self::Simulated(mut port) => {
                 let accepted = stream::poll_fn(move |context| port.poll_recv(context));
                 Ok(accepted

@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
-use crate::crypto::Credentials;
-use crate::env::clock::{Clock, SleeplessClock};
-use crate::env::steady::Reading;
+use crate::clock::{Clock, SleeplessClock};
+use crate::steady::Reading;
+use okapifs_protocol::crypto::Credentials;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -19,11 +19,11 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use super::errors::{CallError, ConnectError, Target};
 use super::link::{Duplex, Link, Progress, ReceiveError, Stream, buffered, encrypted};
 use super::{clock_step, hello, local, socket};
-use crate::crypto::{Credentials, Invited, Peer, Role};
-use crate::env::task;
-use crate::types::{ClusterId, Incarnation, Levels, Timestamp};
-use crate::wire::frame::{FrameError, Kind};
-use crate::wire::hello::{Hello, Welcome};
+use crate::task;
+use okapifs_protocol::crypto::{Credentials, Invited, Peer, Role};
+use okapifs_protocol::types::{ClusterId, Incarnation, Levels, Timestamp};
+use okapifs_protocol::wire::frame::{FrameError, Kind};
+use okapifs_protocol::wire::hello::{Hello, Welcome};
 
 /// How long to wait for one address of a host before trying the next one in parallel.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
@@ -81,7 +81,7 @@ impl Connection {
 
     /// Opens a long-lived connection to a monitor. Fails while our certificate is not valid,
     /// because the monitor would treat the connection as a guest's, even after the renewal.
-    pub(crate) async fn open_as_member(
+    pub async fn open_as_member(
         address: &str,
         credentials: &Credentials,
         incarnation: Incarnation,
@@ -98,7 +98,7 @@ impl Connection {
 
     /// Offers only these levels in a handshake, and hangs up. Returns the level that the peer has
     /// accepted. Otherwise [`ConnectError::OtherLevels`] tells the peer's levels.
-    pub(crate) async fn greet(
+    pub async fn greet(
         address: &str,
         credentials: &Credentials,
         expect: Role,
@@ -174,7 +174,7 @@ impl Connection {
     }
 
     /// Returns true if the other end has shown the certificate of the member with this name.
-    pub(crate) fn leads_to(&self, name: &str) -> bool {
+    pub fn leads_to(&self, name: &str) -> bool {
         matches!(&self.0.agreed.peer, Some(Peer::Member(peer)) if peer.name == name)
     }
 
@@ -199,12 +199,12 @@ impl Connection {
         self.0.pending.heard_since(time)
     }
 
-    pub(crate) fn progress(&self) -> Progress {
+    pub fn progress(&self) -> Progress {
         *self.0.link.progress.lock()
     }
 
     /// Returns when TCP last delivered data to the other machine.
-    pub(crate) fn last_delivery(&self) -> Option<Instant> {
+    pub fn last_delivery(&self) -> Option<Instant> {
         let socket = self.0.agreed.socket?;
         self.0.link.if_open(|| socket::last_delivery(socket))?
     }
@@ -215,7 +215,7 @@ impl Connection {
     }
 
     /// Returns the address that answered. A host name can have several.
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.0.address
     }
 

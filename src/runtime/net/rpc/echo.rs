@@ -9,8 +9,8 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::{Answer, Caller, Listener, Service};
-use crate::crypto::Credentials;
-use crate::types::Incarnation;
+use okapifs_protocol::crypto::Credentials;
+use okapifs_protocol::types::Incarnation;
 
 struct Echo {
     header: Vec<u8>,

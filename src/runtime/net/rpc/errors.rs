@@ -6,8 +6,8 @@ use std::time::Duration;
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError};
 
-use crate::crypto::Role;
-use crate::types::{ClusterId, Incarnation, Levels, Timestamp};
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{ClusterId, Incarnation, Levels, Timestamp};
 
 /// Why a call has no answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -22,7 +22,7 @@ pub enum CallError {
 
 /// Why a port cannot be bound.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BindError {
+pub enum BindError {
     #[error(
         "port {port} of {host} is in use: choose another in `listen` of the configuration, or stop the process that has it"
     )]
@@ -192,7 +192,7 @@ impl ConnectError {
 
     /// Returns true if the peer answered, and only a clock or a certificate's dates prevent the
     /// connection.
-    pub(crate) fn is_about_time(&self) -> bool {
+    pub fn is_about_time(&self) -> bool {
         matches!(self, Self::ClocksApart { .. } | Self::CertificateOutOfDate { .. })
     }
 }

@@ -7,8 +7,8 @@ use bincode::{Decode, Encode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::link::{Duplex, frame_head};
-use crate::wire::frame::{Kind, PREFIX_BYTES, Prefix};
-use crate::wire::{decode, encode};
+use okapifs_protocol::wire::frame::{Kind, PREFIX_BYTES, Prefix};
+use okapifs_protocol::wire::{decode, encode};
 
 /// The maximum size of a hello or welcome, in bytes. It is small because the peer is not trusted
 /// yet.

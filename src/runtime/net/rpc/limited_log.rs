@@ -11,7 +11,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A rate-limited log.
 #[derive(Default)]
-pub(crate) struct LimitedLog(Mutex<State>);
+pub struct LimitedLog(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -21,7 +21,7 @@ struct State {
 
 impl LimitedLog {
     /// Logs the line, or suppresses it. The next logged line reports how many were suppressed.
-    pub(crate) fn warn(&self, line: &str) {
+    pub fn warn(&self, line: &str) {
         match self.0.lock().admit(Instant::now()) {
             Some(0) => log::warn!("{line}"),
             Some(more) => log::warn!("{line} ({more} like this since the last one reported)"),

@@ -26,10 +26,10 @@ use tokio::time::Instant;
 use tokio_rustls::TlsStream;
 
 use super::socket::DEAD_AFTER;
-use crate::codec::buffers::Buffer;
-use crate::env::task;
-use crate::types::limits::{FRAME_HEADER_MAX, FRAME_PAYLOAD_MAX};
-use crate::wire::frame::{FrameError, Kind, PREFIX_BYTES, Prefix};
+use crate::task;
+use okapifs_protocol::codec::buffers::Buffer;
+use okapifs_protocol::types::limits::{FRAME_HEADER_MAX, FRAME_PAYLOAD_MAX};
+use okapifs_protocol::wire::frame::{FrameError, Kind, PREFIX_BYTES, Prefix};
 
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
@@ -86,10 +86,10 @@ pub(super) struct Link {
 
 /// When a connection's long payloads last advanced. This tells a slow link from a hung peer.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Progress {
-    pub(crate) received: Option<Instant>,
+pub struct Progress {
+    pub received: Option<Instant>,
     /// When the socket accepted data after it had been full.
-    pub(crate) sent: Option<Instant>,
+    pub sent: Option<Instant>,
 }
 
 struct Io {

@@ -26,19 +26,19 @@ use super::{
     CONNECTIONS_MAX, GUEST_CALL_BYTES_MAX, GUEST_TIME, GUESTS_MAX, HELLO_TIMEOUT, IN_FLIGHT_BYTES,
     call_cost, hello, local,
 };
-use crate::crypto::{Certified, Credentials, Identity, Peer, Role};
-use crate::env::system::descriptors::descriptor_limit;
-use crate::env::system::panics;
-use crate::env::task::{self, JoinSet};
-use crate::types::{Incarnation, Levels};
-use crate::wire::frame::{FrameError, Kind, Prefix};
-use crate::wire::hello::{Hello, Welcome, clocks_agree};
+use crate::system::descriptors::descriptor_limit;
+use crate::system::panics;
+use crate::task::{self, JoinSet};
+use okapifs_protocol::crypto::{Certified, Credentials, Identity, Peer, Role};
+use okapifs_protocol::types::{Incarnation, Levels};
+use okapifs_protocol::wire::frame::{FrameError, Kind, Prefix};
+use okapifs_protocol::wire::hello::{Hello, Welcome, clocks_agree};
 
 /// How long to wait before accepting again when the system is out of descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A handler for the calls that arrive at a [`Listener`].
-pub(crate) trait Service: Send + Sync + 'static {
+pub trait Service: Send + Sync + 'static {
     /// Answers one call, given its encoded header and a payload in page-aligned memory. Each call
     /// runs in its own task, and runs to completion even if its connection is lost.
     fn call(
@@ -78,7 +78,7 @@ pub(crate) trait Service: Send + Sync + 'static {
 
 /// The answer to a call.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Answer {
+pub struct Answer {
     /// Encoded header.
     pub header: Vec<u8>,
     /// Payload, sent as if it were one piece.
@@ -86,7 +86,7 @@ pub(crate) struct Answer {
 }
 
 /// The other end of an accepted connection.
-pub(crate) struct Caller {
+pub struct Caller {
     /// The identity from the caller's verified certificate.
     pub identity: Identity,
     /// The ID of the connection, unique within this listener.
@@ -103,7 +103,7 @@ pub(crate) struct Caller {
 
 /// The other end of an accepted connection, when it has no valid certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Guest {
+pub struct Guest {
     /// The identity from the guest's expired certificate, or `None` if it presented no certificate.
     pub identity: Option<Identity>,
     pub certified: Option<Certified>,
@@ -114,42 +114,42 @@ pub(crate) struct Guest {
 impl Caller {
     /// Sends a notice, unless the connection is closed. Notices are small and rare, so they are
     /// queued without backpressure even if the peer is not reading.
-    pub(crate) fn notify(&self, notice: Vec<u8>) {
+    pub fn notify(&self, notice: Vec<u8>) {
         self.link.send(Kind::Notice, 0, &notice, Vec::new());
     }
 
     /// Closes the connection.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         self.link.close();
     }
 
     /// Resolves when the connection is gone.
-    pub(crate) async fn closed(&self) {
+    pub async fn closed(&self) {
         self.link.closed().await;
     }
 
     /// Whether the connection is gone.
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.link.is_closed()
     }
 }
 
 /// A bound port, not served yet.
 #[derive(Debug)]
-pub(crate) struct Listener {
+pub struct Listener {
     bound: Bound,
     address: SocketAddr,
 }
 
 impl Listener {
     /// Binds `HOST:PORT`; port 0 takes any free one ([`Self::local_address`] says which).
-    pub(crate) fn bind(address: &str) -> Result<Self, BindError> {
+    pub fn bind(address: &str) -> Result<Self, BindError> {
         let (bound, address) =
             Bound::new(address).map_err(|error| BindError::new(address, &error))?;
         Ok(Self { bound, address })
     }
 
-    pub(crate) fn local_address(&self) -> SocketAddr {
+    pub fn local_address(&self) -> SocketAddr {
         self.address
     }
 
@@ -159,7 +159,7 @@ impl Listener {
     /// # Errors
     ///
     /// Fails before serving any connection if the socket cannot be registered with the runtime.
-    pub(crate) async fn serve<S: Service>(
+    pub async fn serve<S: Service>(
         self,
         credentials: Credentials,
         incarnation: Incarnation,

@@ -24,7 +24,7 @@ use tokio::net::UnixStream;
 use tokio_rustls::{client, server};
 
 use super::link::{Duplex, Stream};
-use crate::env::simulated;
+use crate::simulated;
 
 /// A larger send buffer means fewer wake-ups at both ends.
 const SEND_BUFFER_BYTES: usize = 1 << 20;

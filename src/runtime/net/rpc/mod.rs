@@ -9,7 +9,7 @@
 //! another task: if the queue is empty, the caller's own thread encrypts and sends it.
 //!
 //! On the server, one task per connection decrypts directly into page-aligned, pooled memory
-//! ([`buffers`](crate::codec::buffers)), spawns a task for the call and continues reading. The
+//! ([`buffers`](okapifs_protocol::codec::buffers)), spawns a task for the call and continues reading. The
 //! server can write that memory to disk without copying it. Replies are sent in the order in which
 //! they become ready.
 //!
@@ -28,8 +28,8 @@
 //!   [`HELLO_TIMEOUT`]. Garbage produces one log line and closes the connection.
 //!
 //! Every connection starts with TLS 1.3 and a certificate on both ends (except for a monitor's
-//! guests), followed by one [`Hello`](crate::wire::hello::Hello) and one
-//! [`Welcome`](crate::wire::hello::Welcome). After that, the connecting end sends calls, and the
+//! guests), followed by one [`Hello`](okapifs_protocol::wire::hello::Hello) and one
+//! [`Welcome`](okapifs_protocol::wire::hello::Welcome). After that, the connecting end sends calls, and the
 //! accepting end sends replies and notices. Between processes of one user on one host, TLS ends
 //! after the welcome (`local`).
 
@@ -52,24 +52,24 @@ use std::time::Duration;
 
 pub use connection::Connection;
 pub use echo::serve_echo;
-pub(crate) use errors::{BindError, CallError, ConnectError};
-pub(crate) use limited_log::LimitedLog;
-pub(crate) use link::Progress;
-pub(crate) use listener::{Answer, Caller, Guest, Listener, Service};
-#[cfg(test)]
+pub use errors::{BindError, CallError, ConnectError};
+pub use limited_log::LimitedLog;
+pub use link::Progress;
+pub use listener::{Answer, Caller, Guest, Listener, Service};
+#[cfg(any(test, feature = "testing"))]
 pub(crate) use socket::DEAD_AFTER;
 
 /// How long an accepted connection may take for TLS and the hello.
-pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many connections a listener holds at a time. Every server, mount and agent connects to each
 /// monitor. A listener also leaves half of the process's descriptors for files.
-pub const CONNECTIONS_MAX: usize = 16_384;
+pub(crate) const CONNECTIONS_MAX: usize = 16_384;
 /// How many of a listener's connections may be from guests, which have no valid certificate.
-pub const GUESTS_MAX: usize = 32;
+pub(crate) const GUESTS_MAX: usize = 32;
 /// How long a guest may stay.
-pub const GUEST_TIME: Duration = Duration::from_secs(20);
+pub(crate) const GUEST_TIME: Duration = Duration::from_secs(20);
 /// The maximum size of a guest's call, in bytes. A guest only requests a few certificates.
-pub const GUEST_CALL_BYTES_MAX: u32 = 16 << 10;
+pub(crate) const GUEST_CALL_BYTES_MAX: u32 = 16 << 10;
 /// How many bytes of unanswered calls a connection accepts before it stops reading.
 pub const IN_FLIGHT_BYTES: usize = 64 << 20;
 /// The minimum that a call counts against [`IN_FLIGHT_BYTES`]. This allows 4,096 small calls, far

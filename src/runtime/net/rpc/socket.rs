@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::link::Stream;
-use crate::env::simulated;
+use crate::simulated;
 
 /// How long sent bytes or keepalive probes may stay unacknowledged before the connection is
 /// dropped.
@@ -27,7 +27,7 @@ pub(super) async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
 
 /// Returns a new connection with its descriptor. A simulated connection has none.
 pub(super) async fn connect(address: SocketAddr) -> io::Result<(Stream, Option<RawFd>)> {
-    simulated!(process => Ok((Box::new(crate::env::sim::net::connect(&process, address).await?), None)));
+    simulated!(process => Ok((Box::new(crate::sim::net::connect(&process, address).await?), None)));
     let stream = TcpStream::connect(address).await?;
     let socket = stream.as_raw_fd();
     Ok((configured(stream)?, Some(socket)))
@@ -63,7 +63,7 @@ mod tests {
     use std::io::{Read, Write};
 
     use super::*;
-    use crate::env::sim::run::simulate;
+    use crate::sim::run::simulate;
 
     #[test]
     fn data_in_the_send_buffer_counts_as_delivered_only_while_the_peer_reads() {

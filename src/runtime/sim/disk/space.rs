@@ -1,8 +1,8 @@
 //! Counts the used space of a simulated disk, and simulates the ways in which it runs out.
 
 use super::{Contents, PAGE, SimDisk, State};
-use crate::env::disk::DiskSpace;
-use crate::types::scale;
+use crate::disk::DiskSpace;
+use okapifs_protocol::types::scale;
 
 impl SimDisk {
     /// Simulates another program that takes all free space, or releases it if `is_full` is false.
@@ -11,21 +11,21 @@ impl SimDisk {
         state.capacity = if is_full { state.used() } else { state.unfilled_capacity };
     }
 
-    #[cfg(test)]
-    pub(crate) fn resize(&self, capacity: u64) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn resize(&self, capacity: u64) {
         let mut state = self.state.lock();
         (state.capacity, state.unfilled_capacity) = (capacity, capacity);
     }
 
     /// Makes deleted shards keep their space, as snapshots of ZFS do, or frees all that space.
-    #[cfg(test)]
-    pub(crate) fn retain_deleted(&self, retains: bool) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn retain_deleted(&self, retains: bool) {
         self.state.lock().retained = retains.then_some(0);
     }
 
     /// Returns the bytes in files, and the space for new files. This is not a call that can fail.
-    #[cfg(test)]
-    pub(crate) fn true_usage(&self) -> (u64, DiskSpace) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn true_usage(&self) -> (u64, DiskSpace) {
         let state = self.state.lock();
         let mut space = state.space();
         if state.free_inodes() == Some(0) {

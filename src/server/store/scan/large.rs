@@ -6,13 +6,13 @@
 use std::io;
 
 use super::{Retry, entry, id_of, if_possible, list_or_retry, packed};
-use crate::codec::shard::BadShard;
-use crate::env::disk::{Access, Disk, is_damage};
-use crate::server::store::Store;
-use crate::server::store::deletion::Stray;
-use crate::server::store::files::{self, QUARANTINE, SHARDS, TEMPORARY};
-use crate::server::store::index::{Entry, Place};
-use crate::wire::shards::ShardId;
+use crate::store::Store;
+use crate::store::deletion::Stray;
+use crate::store::files::{self, QUARANTINE, SHARDS, TEMPORARY};
+use crate::store::index::{Entry, Place};
+use okapifs_protocol::codec::shard::BadShard;
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::disk::{Access, Disk, is_damage};
 
 pub(super) fn directories(disk: &dyn Disk) -> io::Result<Vec<String>> {
     let items = disk.list(SHARDS)?.into_iter().filter(|item| item.is_dir);
@@ -121,7 +121,7 @@ pub(super) fn agrees_with_cache(store: &Store, id: ShardId, cached: Entry) -> io
 }
 
 /// Describes a large shard from its file alone. The inner error says why the file is unusable.
-pub(in crate::server::store) fn open_by_name(
+pub(in crate::store) fn open_by_name(
     store: &Store,
     id: ShardId,
 ) -> io::Result<Result<Entry, String>> {

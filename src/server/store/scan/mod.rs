@@ -35,14 +35,14 @@ pub(super) use self::large::open_by_name;
 pub(super) use self::retry::{Retries, Retry};
 use super::index::{Condition, Entry, Place};
 use super::{Store, files, heads, packs, segment};
-use crate::codec::shard::{HEADER_BYTES, Header};
-use crate::env::disk::{Access, DirItem, Disk, is_damage, is_full, is_read_only, retry_read};
-use crate::env::random::{Random, SystemRandom};
-use crate::env::{knob, sometimes, task};
-use crate::types::ClusterId;
-use crate::types::limits::BLOCK;
-use crate::wire::scan::ScanStage;
-use crate::wire::shards::ShardId;
+use okapifs_protocol::codec::shard::{HEADER_BYTES, Header};
+use okapifs_protocol::types::ClusterId;
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::wire::scan::ScanStage;
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::disk::{Access, DirItem, Disk, is_damage, is_full, is_read_only, retry_read};
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::{knob, sometimes, task};
 
 /// The note that holds the error of a failed scan, until a scan succeeds.
 const FAILED: &str = "scan-failed";
@@ -53,7 +53,9 @@ const NAMES_PER_STEP: usize = 80_000;
 const DIRECTORIES_PER_THREAD_MAX: usize = 8;
 const HEADS_PER_STEP: usize = 128;
 /// How many entries of the cache are compared with their files. (Tests have more shards than that.)
-const SAMPLE_SHARDS: usize = if cfg!(test) { 8 } else { 1000 };
+fn sample_shards() -> usize {
+    super::small_in_tests(1000, 8)
+}
 
 /// A scan in progress.
 pub(crate) struct Scan {
@@ -271,7 +273,7 @@ fn sample_stage(store: &Store) -> (Work, u64) {
         all.filter(|(_, entry)| entry.is_file() && entry.condition == Condition::Whole)
     };
     let (count, mut chosen) = (cached().count(), BTreeSet::new());
-    while chosen.len() < count.min(SAMPLE_SHARDS) {
+    while chosen.len() < count.min(sample_shards()) {
         chosen.insert(SystemRandom.u64() % count as u64);
     }
     let sample = (0..).zip(cached()).filter(|(at, _)| chosen.contains(at));

@@ -7,15 +7,15 @@
 use std::io;
 
 use super::{Found, Retry, entry, id_of, if_possible};
-use crate::codec::shard::BadShard;
-use crate::env::disk::{Access, DirItem, is_damage};
-use crate::env::sometimes;
-use crate::server::store::deletion::Stray;
-use crate::server::store::index::{Entry, Place, Record};
-use crate::server::store::packs;
-use crate::server::store::segment::{self, ImageState};
-use crate::server::store::{Store, check_image};
-use crate::wire::shards::ShardId;
+use crate::store::deletion::Stray;
+use crate::store::index::{Entry, Place, Record};
+use crate::store::packs;
+use crate::store::segment::{self, ImageState};
+use crate::store::{Store, check_image};
+use okapifs_protocol::codec::shard::BadShard;
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::disk::{Access, DirItem, is_damage};
+use okapifs_runtime::sometimes;
 
 /// Returns the numbers of the segments in a listing.
 pub(super) fn numbers(items: &[DirItem]) -> Vec<u32> {

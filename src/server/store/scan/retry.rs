@@ -10,17 +10,17 @@ use std::io;
 use std::ops::Bound;
 
 use super::{entry, id_of, large, packed};
-use crate::env::disk::{Access, DiskFile, is_read_only};
-use crate::server::store::deletion::Stray;
-use crate::server::store::index::{Condition, Entry, Place, Record};
-use crate::server::store::packs::{self, PACKS};
-use crate::server::store::segment::{self, ImageState};
-use crate::server::store::{Store, files};
-use crate::wire::shards::{ShardId, Verdict};
+use crate::store::deletion::Stray;
+use crate::store::index::{Condition, Entry, Place, Record};
+use crate::store::packs::{self, PACKS};
+use crate::store::segment::{self, ImageState};
+use crate::store::{Store, files};
+use okapifs_protocol::wire::shards::{ShardId, Verdict};
+use okapifs_runtime::disk::{Access, DiskFile, is_read_only};
 
 /// Work that a disk error has interrupted. A listing sorts before the work that it adds.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(in crate::server::store) enum Retry {
+pub(in crate::store) enum Retry {
     /// Lists the pack segments.
     Packs,
     Segment(u32),
@@ -36,7 +36,7 @@ pub(in crate::server::store) enum Retry {
 
 /// The waiting retries, which are attempted in rounds.
 #[derive(Default)]
-pub(in crate::server::store) struct Retries {
+pub(in crate::store) struct Retries {
     waiting: BTreeSet<Retry>,
     /// The latest attempt of the present round.
     cursor: Option<Retry>,
@@ -44,14 +44,14 @@ pub(in crate::server::store) struct Retries {
 }
 
 impl Store {
-    pub(in crate::server::store) fn retry_later(&self, retry: Retry) {
+    pub(in crate::store) fn retry_later(&self, retry: Retry) {
         self.activity.lock().errors += 1;
         let mut retries = self.retries.lock();
         retries.has_news |= retries.waiting.insert(retry);
     }
 
     /// Returns true if a read error may hide shards that are not in the index.
-    pub(in crate::server::store) fn has_unread_parts(&self) -> bool {
+    pub(in crate::store) fn has_unread_parts(&self) -> bool {
         let retries = self.retries.lock();
         let mut first = retries.waiting.first().into_iter().chain(&retries.cursor);
         first.any(|retry| !matches!(retry, Retry::Mark(_) | Retry::Undo(_)))
@@ -168,7 +168,7 @@ impl Store {
     }
 
     /// Removes the damage mark of a shard that has proved intact.
-    pub(in crate::server::store) fn unmark(&self, id: ShardId, seen: Entry) {
+    pub(in crate::store) fn unmark(&self, id: ShardId, seen: Entry) {
         let before = self.index.write().mark(id, seen, Condition::Whole);
         if before == Some(Condition::Damaged) {
             self.note_regained(id);

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::super::tests::*;
 use super::*;
-use crate::env::disk::READ_ATTEMPTS;
-use crate::env::sim::disk::SimDisk;
-use crate::server::store::Identity;
-use crate::types::ServerId;
-use crate::wire::shards::{Refusal, Verdict};
+use crate::store::Identity;
+use okapifs_protocol::types::ServerId;
+use okapifs_protocol::wire::shards::{Refusal, Verdict};
+use okapifs_runtime::disk::READ_ATTEMPTS;
+use okapifs_runtime::sim::disk::SimDisk;
 
 /// More shards than the sample has, in several pieces of the cache.
 const SHARDS: u64 = 20;
@@ -80,13 +80,13 @@ fn a_scanning_store_serves_reads_and_changes_nothing() {
 fn a_start_with_a_cache_opens_only_the_sample_and_the_unsaved_shards() {
     let disk = cached_disk();
     let (store, opened) = open_counting(&disk);
-    assert_eq!((opened, listed(&store)), (SAMPLE_SHARDS as u64, all()));
+    assert_eq!((opened, listed(&store)), (sample_shards() as u64, all()));
     put_all(&store, [30, 0x1234], LARGE);
     assert_eq!(store.delete(&[id(0)]), [id(0)]);
     let expected = (store.list(ShardId::default(), 99), store.usage(1).unwrap());
     disk.crash(1);
     let (store, opened) = open_counting(&disk);
-    assert_eq!(opened, SAMPLE_SHARDS as u64 + 2);
+    assert_eq!(opened, sample_shards() as u64 + 2);
     assert_eq!((store.list(ShardId::default(), 99), store.usage(1).unwrap()), expected);
 }
 
@@ -98,7 +98,7 @@ fn only_the_directory_says_which_shards_exist() {
     let other = image_of(5, 2 * LARGE, 99);
     disk.create(&path(5), Access::Cached).unwrap().write(0, &other).unwrap();
     let (store, opened) = open_counting(&disk);
-    assert_eq!(opened, SAMPLE_SHARDS as u64 + 1);
+    assert_eq!(opened, sample_shards() as u64 + 1);
     assert_eq!(store.verify(id(4), false), Verdict::Missing);
     assert_eq!(store.verify(id(5), false), Verdict::Present { hash: hash_of(&other) });
 }
@@ -107,7 +107,7 @@ fn only_the_directory_says_which_shards_exist() {
 fn a_difference_in_the_sample_discards_the_whole_cache() {
     let disk = cached_disk();
     // Too few shards are intact to fill the sample.
-    let intact = SAMPLE_SHARDS as u64 - 1;
+    let intact = sample_shards() as u64 - 1;
     for stripe in intact..SHARDS {
         disk.open(&path(stripe), Access::Cached).unwrap().set_length(8192).unwrap();
     }
@@ -161,7 +161,7 @@ fn a_crash_at_any_step_of_a_save_leaves_a_usable_cache() {
         let saved = store.save_heads();
         disk.crash(step);
         let (store, opened) = open_counting(&disk);
-        assert!(opened <= SAMPLE_SHARDS as u64 + u64::from(saved.is_err()), "step {step}");
+        assert!(opened <= sample_shards() as u64 + u64::from(saved.is_err()), "step {step}");
         assert_eq!(store.count() as u64, SHARDS + 1);
         if saved.is_ok() {
             break;
@@ -177,7 +177,11 @@ fn a_stop_during_the_scan_keeps_the_cache_and_the_heads_read_so_far() {
     store.index.write().unsaved.shards += 1;
     store.save_heads().unwrap();
     drop(scan);
-    assert_eq!(open_counting(&disk).1, SAMPLE_SHARDS as u64, "a partly loaded cache is not saved");
+    assert_eq!(
+        open_counting(&disk).1,
+        sample_shards() as u64,
+        "a partly loaded cache is not saved"
+    );
 
     disk.remove(heads::PATH).unwrap();
     let (store, scan) = start(&disk);
@@ -187,7 +191,7 @@ fn a_stop_during_the_scan_keeps_the_cache_and_the_heads_read_so_far() {
         assert!(large::read_head(&store, id(stripe), place).unwrap());
     }
     store.save_heads().unwrap();
-    assert_eq!(open_counting(&disk).1, SAMPLE_SHARDS as u64 + 3);
+    assert_eq!(open_counting(&disk).1, sample_shards() as u64 + 3);
 }
 
 #[test]
@@ -232,7 +236,7 @@ fn a_deleted_cache_is_written_again() {
     let store = open(&disk);
     disk.remove(heads::PATH).unwrap();
     store.save_heads().unwrap();
-    assert_eq!(open_counting(&disk).1, SAMPLE_SHARDS as u64);
+    assert_eq!(open_counting(&disk).1, sample_shards() as u64);
 }
 
 #[test]

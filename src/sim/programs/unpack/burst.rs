@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::client::Fs;
-use crate::client::fs::{NewInode, Place, SetAttr};
-use crate::sim::checks::SECRET;
-use crate::sim::cluster::Mount;
-use crate::sim::crash::Thread;
-use crate::sim::history::{History, Owner};
-use crate::sim::models::directory::{Change, Directory, Number};
-use crate::sim::programs::{READ_WRITE, ROOT, content, new_inode};
-use crate::types::{Errno, FileKind, Ino};
-use crate::wire::mutations::{RenameMode, XattrMode};
+use crate::checks::SECRET;
+use crate::cluster::Mount;
+use crate::crash::Thread;
+use crate::history::{History, Owner};
+use crate::models::directory::{Change, Directory, Number};
+use crate::programs::{READ_WRITE, ROOT, content, new_inode};
+use okapifs_client::Fs;
+use okapifs_client::fs::{NewInode, Place, SetAttr};
+use okapifs_protocol::types::{Errno, FileKind, Ino};
+use okapifs_protocol::wire::mutations::{RenameMode, XattrMode};
 
 pub(super) const LABEL: &[u8] = b"user.label";
 

@@ -17,19 +17,19 @@ use tokio::time::sleep;
 
 use self::burst::{Burst, Folder};
 use super::{ROOT, new_inode};
-use crate::client::Fs;
-use crate::client::fs::{Caller, NewInode};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::sim::choices::pick;
-use crate::sim::cluster::Mount;
-use crate::sim::history::History;
-use crate::sim::models::directory::{Change, Directory, Number};
-use crate::sim::mount_setup::MAPPED;
-use crate::sim::setup::{Encryption, VolumeSetup};
-use crate::types::{Errno, FileKind, Ino};
-use crate::wire::admin::Request;
-use crate::wire::mutations::RenameMode;
+use crate::choices::pick;
+use crate::cluster::Mount;
+use crate::history::History;
+use crate::models::directory::{Change, Directory, Number};
+use crate::mount_setup::MAPPED;
+use crate::setup::{Encryption, VolumeSetup};
+use okapifs_client::Fs;
+use okapifs_client::fs::{Caller, NewInode};
+use okapifs_protocol::types::{Errno, FileKind, Ino};
+use okapifs_protocol::wire::admin::Request;
+use okapifs_protocol::wire::mutations::RenameMode;
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
 
 const CHANGES_MAX: u64 = 10;
 /// After this time, the program's own directory is no longer delegated. So no burst's directory is
@@ -39,7 +39,7 @@ const DELEGATION_TIME: Duration = Duration::from_secs(2);
 const INTRUDER: FileKind = FileKind::Fifo;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(in crate::sim) enum Step {
+pub(crate) enum Step {
     Burst,
     /// A burst that also has changes which cannot be deferred.
     MixedBurst,
@@ -64,7 +64,7 @@ pub(super) const OPTIONAL: &[Step] = &[
     Step::NewKey,
 ];
 
-pub(in crate::sim) struct Unpack<'a> {
+pub(crate) struct Unpack<'a> {
     pub(super) history: History<'a>,
     random: SeededRandom,
     steps: &'a [Step],

@@ -12,13 +12,13 @@ use std::sync::Arc;
 
 use super::burst::{Burst, Folder, LABEL, content_of};
 use super::{INTRUDER, Unpack};
-use crate::client::Fs;
-use crate::sim::checker::Checker;
-use crate::sim::cluster::Mount;
-use crate::sim::history::Fate;
-use crate::sim::models::directory::{Directory, Entries, Number};
-use crate::sim::programs::{Content, must_be_parked, read_path};
-use crate::types::{Errno, FileKind, Ino};
+use crate::checker::Checker;
+use crate::cluster::Mount;
+use crate::history::Fate;
+use crate::models::directory::{Directory, Entries, Number};
+use crate::programs::{Content, must_be_parked, read_path};
+use okapifs_client::Fs;
+use okapifs_protocol::types::{Errno, FileKind, Ino};
 
 impl Unpack<'_> {
     /// Returns `None` if it could not read everything.

@@ -7,13 +7,13 @@ use tokio::time::sleep;
 
 use super::harness::{Client, until};
 use super::tap::{Stage, is_commit, ops};
-use crate::client::fs::{Changed, Handle, SetAttr};
-use crate::types::gates::{READ, User};
-use crate::types::{Attr, Errno, Ino, Timestamp};
-use crate::wire::admin;
-use crate::wire::metadata::Request;
-use crate::wire::mutations::{Op, RenameMode};
-use crate::wire::queries::Query;
+use okapifs_client::fs::{Changed, Handle, SetAttr};
+use okapifs_protocol::types::gates::{READ, User};
+use okapifs_protocol::types::{Attr, Errno, Ino, Timestamp};
+use okapifs_protocol::wire::admin;
+use okapifs_protocol::wire::metadata::Request;
+use okapifs_protocol::wire::mutations::{Op, RenameMode};
+use okapifs_protocol::wire::queries::Query;
 
 const LONG_AGO: Timestamp = Timestamp { seconds: 1000, nanos: 7 };
 /// The mode, the owner and the mtime that [`unpack`] sets.

@@ -9,16 +9,16 @@ use tokio::time::timeout;
 
 use super::harness::{Client, calm_down, soon};
 use super::tap::{Stage, is_chain};
-use crate::client::Fs;
-use crate::client::fs::{Prepare, SetAttr};
-use crate::sim::cluster::Shape;
-use crate::sim::mount_setup::MountSetup;
-use crate::sim::programs::{ROOT, new_inode};
-use crate::sim::run::scenario;
-use crate::sim::setup;
-use crate::types::{Errno, FileKind, Ino};
-use crate::wire::metadata::Response;
-use crate::wire::mutations::{AttrChanges, Op, RenameMode};
+use crate::cluster::Shape;
+use crate::mount_setup::MountSetup;
+use crate::programs::{ROOT, new_inode};
+use crate::run::scenario;
+use crate::setup;
+use okapifs_client::Fs;
+use okapifs_client::fs::{Prepare, SetAttr};
+use okapifs_protocol::types::{Errno, FileKind, Ino};
+use okapifs_protocol::wire::metadata::Response;
+use okapifs_protocol::wire::mutations::{AttrChanges, Op, RenameMode};
 
 stories! { a_chain_applies_each_link_at_most_once:
     two_mounts_change_each_others_delegated_directories,

@@ -9,13 +9,13 @@ use tokio::time::sleep;
 
 use super::harness::{Client, SERVERS, content, soon, until};
 use super::tap::{Stage, is_commit};
-use crate::client::fs::{Handle, Place};
-use crate::client::journal::mutations::Reservation;
-use crate::client::write::commit::{self, Ready};
-use crate::client::write::freeze::{StripeBuilder, Which};
-use crate::sim::faults::{Fault, Kind};
-use crate::types::{Errno, Ino, VolumeId};
-use crate::wire::mutations::{Op, RenameMode, Reserve};
+use crate::faults::{Fault, Kind};
+use okapifs_client::fs::{Handle, Place};
+use okapifs_client::journal::mutations::Reservation;
+use okapifs_client::write::commit::{self, Ready};
+use okapifs_client::write::freeze::{StripeBuilder, Which};
+use okapifs_protocol::types::{Errno, Ino, VolumeId};
+use okapifs_protocol::wire::mutations::{Op, RenameMode, Reserve};
 
 /// The client gives a stripe up when this many of its commits were refused.
 pub(super) const TOO_OFTEN: usize = 9;

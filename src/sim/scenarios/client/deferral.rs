@@ -6,17 +6,17 @@ use tokio::join;
 use tokio::time::sleep;
 
 use super::harness::{Client, calm_down, soon, until};
-use crate::client::fs::{Requester, SetAttr};
-use crate::monitor::namespace::query;
-use crate::sim::cluster::Shape;
-use crate::sim::mount_setup::{MAPPED, MountSetup};
-use crate::sim::programs::{ROOT, new_inode};
-use crate::sim::run::scenario;
-use crate::sim::setup;
-use crate::types::acl::{Acl, DEFAULT_ACL};
-use crate::types::{Errno, FileKind, Limit, NOBODY, VolumeChanges, VolumeId};
-use crate::wire::admin::Request;
-use crate::wire::mutations::{RenameMode, XattrMode};
+use crate::cluster::Shape;
+use crate::mount_setup::{MAPPED, MountSetup};
+use crate::programs::{ROOT, new_inode};
+use crate::run::scenario;
+use crate::setup;
+use okapifs_client::fs::{Requester, SetAttr};
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::acl::{Acl, DEFAULT_ACL};
+use okapifs_protocol::types::{Errno, FileKind, Limit, NOBODY, VolumeChanges, VolumeId};
+use okapifs_protocol::wire::admin::Request;
+use okapifs_protocol::wire::mutations::{RenameMode, XattrMode};
 
 stories! { some_operations_are_never_deferred:
     the_nfs_server_defers_nothing,

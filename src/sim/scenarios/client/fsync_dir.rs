@@ -1,13 +1,13 @@
 //! Scenarios of a directory's fsync on a mount with `fsync_dir=names`.
 
 use super::harness::{Client, SERVERS, calm_down, soon, waits};
-use crate::sim::cluster::Shape;
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::mount_setup::MountSetup;
-use crate::sim::run::scenario;
-use crate::sim::setup;
-use crate::types::Errno;
-use crate::wire::mutations::RenameMode;
+use crate::cluster::Shape;
+use crate::faults::{Fault, Kind};
+use crate::mount_setup::MountSetup;
+use crate::run::scenario;
+use crate::setup;
+use okapifs_protocol::types::Errno;
+use okapifs_protocol::wire::mutations::RenameMode;
 
 #[test]
 fn with_fsync_dir_names_a_directory_saves_only_names() {

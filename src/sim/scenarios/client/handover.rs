@@ -7,12 +7,12 @@ use tokio::join;
 use super::harness::{Client, content, soon, until, waits};
 use super::locks::{flock, posix};
 use super::tap::Stage;
-use crate::client::fs::{Lock, Place};
-use crate::monitor::namespace::query;
-use crate::sim::handover::freeze;
-use crate::types::LockMode::Exclusive;
-use crate::types::{Errno, Ino};
-use crate::wire::metadata::{Request, Response};
+use crate::handover::freeze;
+use okapifs_client::fs::{Lock, Place};
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::LockMode::Exclusive;
+use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::wire::metadata::{Request, Response};
 
 stories! { a_session_is_handed_over:
     locks_and_nameless_files_are_kept,

@@ -12,31 +12,31 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::tap::{Filter, Stage, Tap, is_commit, ops};
-use crate::client::fs::{Caller, Fs, Handle, NewInode, OpenMode, Place, SetAttr};
-use crate::client::net::link::Shards;
-use crate::client::net::servers::ServerLinks;
-use crate::client::net::tickets::Tickets;
-use crate::client::{Kernel, MemoryBudget, Stale, View};
-use crate::codec::shard::{HEADER_BYTES, Header};
-use crate::env::disk::{Access, Disk};
-use crate::env::random::Random;
-use crate::env::sim::disk::SimDisk;
-use crate::env::sim::process::{Machine, Process};
-use crate::env::sim::run::HOME;
-use crate::env::sim::{SeededRandom, world};
-use crate::monitor::namespace::{grants, query};
-use crate::sim::cluster::{Cluster, Host};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::journal;
-use crate::sim::programs::{new_inode, stored};
-use crate::types::limits::BLOCK;
-use crate::types::{
+use crate::cluster::{Cluster, Host};
+use crate::faults::{Fault, Kind};
+use crate::journal;
+use crate::programs::{new_inode, stored};
+use okapifs_client::fs::{Caller, Fs, Handle, NewInode, OpenMode, Place, SetAttr};
+use okapifs_client::net::link::Shards;
+use okapifs_client::net::servers::ServerLinks;
+use okapifs_client::net::tickets::Tickets;
+use okapifs_client::{Kernel, MemoryBudget, Stale, View};
+use okapifs_monitor::namespace::{grants, query};
+use okapifs_protocol::codec::shard::{HEADER_BYTES, Header};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{
     Attr, Errno, FileKind, Ino, Limit, ServerId, ShardPlace, StripeRecord, VolumeChanges,
 };
-use crate::wire::admin;
-use crate::wire::metadata::{Request, Response};
-use crate::wire::mutations::Op;
-use crate::wire::queries::{Extents, MapSlice};
+use okapifs_protocol::wire::admin;
+use okapifs_protocol::wire::metadata::{Request, Response};
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_protocol::wire::queries::{Extents, MapSlice};
+use okapifs_runtime::disk::{Access, Disk};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::disk::SimDisk;
+use okapifs_runtime::sim::process::{Machine, Process};
+use okapifs_runtime::sim::run::HOME;
+use okapifs_runtime::sim::{SeededRandom, world};
 
 pub(super) const READ_WRITE: OpenMode =
     OpenMode { read: true, write: true, append: false, sync: false, no_atime: true };

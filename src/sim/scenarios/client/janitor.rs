@@ -7,15 +7,15 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::harness::{Client, SERVERS, content, until};
-use crate::client::janitor::{RewriteError, Rewriter};
-use crate::client::net::avoided::Avoided;
-use crate::env::sim::process::Work;
-use crate::monitor::namespace::query;
-use crate::sim::faults::{Fault, Kind};
-use crate::types::{Errno, Ino, VolumeChanges, VolumeId};
-use crate::wire::admin::Request;
-use crate::wire::compaction::Portion;
-use crate::wire::queries::{Answer, Extents, Query};
+use crate::faults::{Fault, Kind};
+use okapifs_client::janitor::{RewriteError, Rewriter};
+use okapifs_client::net::avoided::Avoided;
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::{Errno, Ino, VolumeChanges, VolumeId};
+use okapifs_protocol::wire::admin::Request;
+use okapifs_protocol::wire::compaction::Portion;
+use okapifs_protocol::wire::queries::{Answer, Extents, Query};
+use okapifs_runtime::sim::process::Work;
 
 stories! { rewritten_data_stays_readable:
     a_grant_holder_reads_a_file_that_was_rewritten,

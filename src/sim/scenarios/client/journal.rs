@@ -6,12 +6,12 @@ use std::pin::pin;
 use super::harness::{Client, content, until};
 use super::locks::posix;
 use super::tap::{Stage, is_commit, ops};
-use crate::client::journal::Table;
-use crate::client::journal::audit::Audit;
-use crate::env::sim::{marks, world};
-use crate::types::LockMode::Exclusive;
-use crate::wire::metadata::Request;
-use crate::wire::mutations::{Op, XattrMode};
+use okapifs_client::journal::Table;
+use okapifs_client::journal::audit::Audit;
+use okapifs_protocol::types::LockMode::Exclusive;
+use okapifs_protocol::wire::metadata::Request;
+use okapifs_protocol::wire::mutations::{Op, XattrMode};
+use okapifs_runtime::sim::{marks, world};
 
 stories! { the_journal_matches_the_mount:
     an_idle_mount_is_audited,

@@ -9,15 +9,15 @@ use tokio::time::sleep;
 use super::harness::{Client, soon, waits};
 use super::tap::{Held, Stage, ops};
 use super::wal::byte;
-use crate::client::fs::{Handle, Lock};
-use crate::monitor::namespace::locks;
-use crate::tools::activity::who::Who;
-use crate::types::LockMode::{Exclusive, Shared};
-use crate::types::limits::DELEGATED_LOCKS_MAX;
-use crate::types::{Errno, Ino, LockOwner};
-use crate::wire::activity::Scope;
-use crate::wire::metadata::Request;
-use crate::wire::mutations::Op;
+use okapifs_client::fs::{Handle, Lock};
+use okapifs_monitor::namespace::locks;
+use okapifs_protocol::types::LockMode::{Exclusive, Shared};
+use okapifs_protocol::types::limits::DELEGATED_LOCKS_MAX;
+use okapifs_protocol::types::{Errno, Ino, LockOwner};
+use okapifs_protocol::wire::activity::Scope;
+use okapifs_protocol::wire::metadata::Request;
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_tools::activity::who::Who;
 
 stories! { delegated_locks_behave_like_ordinary_ones:
     a_lock_call_waits_for_the_deferred_operations,

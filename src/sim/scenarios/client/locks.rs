@@ -9,13 +9,13 @@ use tokio::join;
 
 use super::harness::{Client, soon, until, waits};
 use super::tap::{Held, Stage, ops};
-use crate::client::fs::{Fs, Handle, Lock};
-use crate::client::{Kernel, Stale};
-use crate::monitor::namespace::locks;
-use crate::types::LockMode::{self, Exclusive, Shared};
-use crate::types::{Attr, Errno, Ino, LockKind, LockOwner, LockRange};
-use crate::wire::metadata::Request;
-use crate::wire::mutations::Op;
+use okapifs_client::fs::{Fs, Handle, Lock};
+use okapifs_client::{Kernel, Stale};
+use okapifs_monitor::namespace::locks;
+use okapifs_protocol::types::LockMode::{self, Exclusive, Shared};
+use okapifs_protocol::types::{Attr, Errno, Ino, LockKind, LockOwner, LockRange};
+use okapifs_protocol::wire::metadata::Request;
+use okapifs_protocol::wire::mutations::Op;
 
 stories! { locks_are_taken_and_released:
     a_program_waits_until_another_mount_unlocks,

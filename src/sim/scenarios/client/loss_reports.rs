@@ -1,8 +1,8 @@
 //! Scenarios of the losses that `okapifs sync` reports.
 
 use super::harness::{Client, until};
-use crate::client::fs::Handle;
-use crate::types::{Errno, Ino};
+use okapifs_client::fs::Handle;
+use okapifs_protocol::types::{Errno, Ino};
 
 stories! { a_loss_is_kept_until_it_is_reported:
     only_a_sync_that_is_answered_uses_up_the_report,

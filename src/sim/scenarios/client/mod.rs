@@ -9,8 +9,8 @@ macro_rules! stories {
     ($test:ident: $($story:ident),+ $(,)?) => {
         #[test]
         fn $test() {
-            use crate::sim::cluster::Shape;
-            crate::sim::run::scenario(Shape { mounts: 1, ..Shape::SMALL }, async |cluster| {
+            use crate::cluster::Shape;
+            crate::run::scenario(Shape { mounts: 1, ..Shape::SMALL }, async |cluster| {
                 super::harness::calm_down(cluster).await;
                 $(Box::pin(Client::with(cluster, stringify!($story), $story)).await;)+
             });

@@ -11,12 +11,12 @@ use super::harness::{Client, soon, until, waits};
 use super::locks::{flock, is_lock, posix};
 use super::tap::{Held, Stage, ops};
 use super::wal::byte;
-use crate::client::WalFile;
-use crate::client::fs::{Handle, Lock};
-use crate::types::LockMode::{Exclusive, Shared};
-use crate::types::{Errno, Ino, LockOwner};
-use crate::wire::metadata::Request;
-use crate::wire::mutations::Op;
+use okapifs_client::WalFile;
+use okapifs_client::fs::{Handle, Lock};
+use okapifs_protocol::types::LockMode::{Exclusive, Shared};
+use okapifs_protocol::types::{Errno, Ino, LockOwner};
+use okapifs_protocol::wire::metadata::Request;
+use okapifs_protocol::wire::mutations::Op;
 
 stories! { a_returning_mount_reclaims_its_locks:
     held_locks_return_to_their_owners,

@@ -9,12 +9,12 @@ use tokio::time::sleep;
 
 use super::harness::{Client, READ_WRITE, SERVERS, content, soon, waits};
 use super::tap::{Stage, ops};
-use crate::client::fs::{Allocate, OpenMode, SetAttr};
-use crate::sim::faults::{Fault, Kind};
-use crate::types::{Ino, Sealing, Timestamp, VolumeChanges};
-use crate::wire::admin::{Request, Response};
-use crate::wire::metadata::Request as Call;
-use crate::wire::mutations::Op;
+use crate::faults::{Fault, Kind};
+use okapifs_client::fs::{Allocate, OpenMode, SetAttr};
+use okapifs_protocol::types::{Ino, Sealing, Timestamp, VolumeChanges};
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::metadata::Request as Call;
+use okapifs_protocol::wire::mutations::Op;
 
 const WITH_ATIME: OpenMode = OpenMode { no_atime: false, ..READ_WRITE };
 /// The polynomial of CRC32C. Flipping these bits changes a block, but not its checksum.

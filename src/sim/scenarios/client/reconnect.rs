@@ -10,14 +10,14 @@ use tokio::time::sleep;
 
 use super::harness::{Client, SERVERS, content, soon, waits};
 use super::tap::{Stage, ops};
-use crate::client::fs::{Allocate, Handle, Place, SetAttr};
-use crate::env::task;
-use crate::monitor::namespace::query;
-use crate::sim::faults::{Fault, Kind};
-use crate::types::{Errno, Ino, Timestamp};
-use crate::wire::metadata::{Request, Response};
-use crate::wire::mutations::Op;
-use crate::wire::queries::Query;
+use crate::faults::{Fault, Kind};
+use okapifs_client::fs::{Allocate, Handle, Place, SetAttr};
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::{Errno, Ino, Timestamp};
+use okapifs_protocol::wire::metadata::{Request, Response};
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_protocol::wire::queries::Query;
+use okapifs_runtime::task;
 
 stories! { calls_continue_in_the_next_session:
     a_change_of_a_lost_session_is_made_in_the_next,

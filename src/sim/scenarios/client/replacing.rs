@@ -5,10 +5,10 @@ use tokio::join;
 use super::commits::TOO_OFTEN;
 use super::harness::{Client, soon, until, waits};
 use super::tap::{Stage, is_chain, is_commit, ops};
-use crate::client::write::commit::Ready;
-use crate::types::{Errno, Ino};
-use crate::wire::metadata::Request;
-use crate::wire::mutations::{Op, RenameMode};
+use okapifs_client::write::commit::Ready;
+use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::wire::metadata::Request;
+use okapifs_protocol::wire::mutations::{Op, RenameMode};
 
 stories! { a_replacing_rename_follows_its_commit:
     replacing_a_file_takes_three_round_trips,

@@ -8,18 +8,18 @@ use tokio::join;
 use tokio::time::{sleep, timeout};
 
 use super::harness::{Client, SERVERS, calm_down, content, soon, until, waits};
-use crate::client::fs::Place;
-use crate::client::net::avoided::Avoided;
-use crate::client::net::link::ShardError;
-use crate::client::net::tickets::Tickets;
-use crate::env::metrics::Page;
-use crate::server::metrics;
-use crate::sim::cluster::Shape;
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::{Errno, ServerChanges, ServerDuty, ShardIndex, VolumeChanges};
-use crate::wire::admin::Request;
-use crate::wire::shards::{Refusal, ShardId};
+use crate::cluster::Shape;
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_client::fs::Place;
+use okapifs_client::net::avoided::Avoided;
+use okapifs_client::net::link::ShardError;
+use okapifs_client::net::tickets::Tickets;
+use okapifs_protocol::types::{Errno, ServerChanges, ServerDuty, ShardIndex, VolumeChanges};
+use okapifs_protocol::wire::admin::Request;
+use okapifs_protocol::wire::shards::{Refusal, ShardId};
+use okapifs_runtime::metrics::Page;
+use okapifs_server::metrics;
 
 stories! { writes_work_around_servers:
     a_small_fsync_overtakes_a_large_one,

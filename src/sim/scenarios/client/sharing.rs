@@ -8,14 +8,14 @@ use tokio::time::{Instant, sleep};
 use super::harness::{Client, READ_WRITE, soon, until, waits};
 use super::tap::{Stage, is_commit, ops};
 use super::wal::byte;
-use crate::client::fs::Lock;
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::programs::resolve;
-use crate::types::LockMode::Exclusive;
-use crate::types::{Errno, Ino, VolumeChanges};
-use crate::wire::admin;
-use crate::wire::metadata::Request;
-use crate::wire::mutations::Op;
+use crate::faults::{Fault, Kind};
+use crate::programs::resolve;
+use okapifs_client::fs::Lock;
+use okapifs_protocol::types::LockMode::Exclusive;
+use okapifs_protocol::types::{Errno, Ino, VolumeChanges};
+use okapifs_protocol::wire::admin;
+use okapifs_protocol::wire::metadata::Request;
+use okapifs_protocol::wire::mutations::Op;
 
 stories! { two_mounts_share_a_file:
     a_lease_does_not_open_a_file_that_only_another_mount_keeps,

@@ -10,13 +10,13 @@ use tokio::time::{Instant, sleep};
 use tokio::{join, select};
 
 use super::harness::{Client, SERVERS, calm_down, content, soon, until, waits};
-use crate::client::fs::{Handle, Origin, Place};
-use crate::env::sim::run::HOME;
-use crate::env::sim::world;
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::{Ino, VolumeChanges};
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_client::fs::{Handle, Origin, Place};
+use okapifs_protocol::types::{Ino, VolumeChanges};
+use okapifs_runtime::sim::run::HOME;
+use okapifs_runtime::sim::world;
 
 const SHAPE: Shape = Shape { mounts: 1, ..Shape::SMALL };
 const MIB: u64 = 1 << 20;

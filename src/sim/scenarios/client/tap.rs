@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use crate::client::net::link::Monitors;
-use crate::types::Incarnation;
-use crate::wire::metadata::{Request, Response};
-use crate::wire::mutations::Op;
+use okapifs_client::net::link::Monitors;
+use okapifs_protocol::types::Incarnation;
+use okapifs_protocol::wire::metadata::{Request, Response};
+use okapifs_protocol::wire::mutations::Op;
 
 /// The shortest round trip on the simulated network.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(2);

@@ -6,13 +6,13 @@ use tokio::join;
 use super::harness::{Client, READ_WRITE, soon, until};
 use super::locks::posix;
 use super::tap::{Stage, ops};
-use crate::client::WalFile;
-use crate::client::fs::{Handle, Lock, OpenMode, Place};
-use crate::sim::programs::{ROOT, new_inode};
-use crate::types::LockMode::{self, Exclusive, Shared};
-use crate::types::{Errno, FileKind, Ino, LockOwner, LockRange};
-use crate::wire::metadata::Request;
-use crate::wire::mutations::{Op, RenameMode};
+use crate::programs::{ROOT, new_inode};
+use okapifs_client::WalFile;
+use okapifs_client::fs::{Handle, Lock, OpenMode, Place};
+use okapifs_protocol::types::LockMode::{self, Exclusive, Shared};
+use okapifs_protocol::types::{Errno, FileKind, Ino, LockOwner, LockRange};
+use okapifs_protocol::wire::metadata::Request;
+use okapifs_protocol::wire::mutations::{Op, RenameMode};
 
 stories! { a_wal_database_stays_on_one_mount:
     only_one_mount_gets_the_users_byte,

@@ -12,13 +12,13 @@ use tokio::time::{sleep, timeout};
 
 use super::harness::{Client, content, soon, until};
 use super::tap::{Stage, is_commit};
-use crate::client::fs::{Allocate, Changed, SetAttr};
-use crate::client::write::admission::{Admission, Demand};
-use crate::client::write::freeze::{StripeBuilder, Which};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::types::limits::STRIPE_BYTES_MAX;
-use crate::types::{Attr, Errno, Timestamp, VolumeId};
+use okapifs_client::fs::{Allocate, Changed, SetAttr};
+use okapifs_client::write::admission::{Admission, Demand};
+use okapifs_client::write::freeze::{StripeBuilder, Which};
+use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
+use okapifs_protocol::types::{Attr, Errno, Timestamp, VolumeId};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
 
 stories! { files_read_as_they_were_written:
     concurrent_renewals_restore_the_credit_once,

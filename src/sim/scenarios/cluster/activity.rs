@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::env::sim::{marks, world};
-use crate::sim::cluster::Shape;
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::observer::Watcher;
-use crate::sim::run::{scenario, under_load};
-use crate::tools::activity;
-use crate::types::Ino;
-use crate::wire::activity::{Grouping, Load, Request, Response};
+use crate::cluster::Shape;
+use crate::faults::{Fault, Kind};
+use crate::observer::Watcher;
+use crate::run::{scenario, under_load};
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::activity::{Grouping, Load, Request, Response};
+use okapifs_runtime::sim::{marks, world};
+use okapifs_tools::activity;
 
 const THREE_MONITORS: Shape = Shape { monitors: 3, ..Shape::SMALL };
 

@@ -6,18 +6,18 @@ use tokio::time::sleep;
 
 use super::files::Files;
 use super::wait_until_all_vote;
-use crate::env::random::Random;
-use crate::env::sim::marks::LEADS;
-use crate::env::sim::world;
-use crate::sim::checks::check_leaks;
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::{Errno, Ino, Limit, VolumeChanges};
-use crate::wire::admin::Request;
-use crate::wire::claims;
-use crate::wire::containers::{self, Change, Settings};
-use crate::wire::events::EventKind;
+use crate::checks::check_leaks;
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_protocol::types::{Errno, Ino, Limit, VolumeChanges};
+use okapifs_protocol::wire::admin::Request;
+use okapifs_protocol::wire::claims;
+use okapifs_protocol::wire::containers::{self, Change, Settings};
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::marks::LEADS;
+use okapifs_runtime::sim::world;
 
 /// Two controllers make the same change, and the leader dies at some point of it.
 async fn change_twice(cluster: &Cluster, directory: Ino, change: Change) {

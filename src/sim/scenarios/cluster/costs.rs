@@ -7,13 +7,13 @@ use tokio::time::sleep;
 
 use super::files::Files;
 use super::used_bytes;
-use crate::env::sim::process::Work;
-use crate::host::config::find;
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::run::scenario;
-use crate::tools::admin::check::Check;
-use crate::types::Ino;
-use crate::wire::admin::Request;
+use crate::cluster::{Cluster, Shape};
+use crate::run::scenario;
+use okapifs_config::find;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::admin::Request;
+use okapifs_runtime::sim::process::Work;
+use okapifs_tools::admin::check::Check;
 
 /// Each line replaces the stripe with the previous one.
 #[test]

@@ -9,17 +9,17 @@ use bytes::Bytes;
 use tokio::join;
 use tokio::time::sleep;
 
-use crate::client::fs::{Allocate, Handle, Lock, Place, SetAttr};
-use crate::client::journal::requests::{is_resent, without_receipts};
-use crate::client::{Fs, WalFile};
-use crate::env::sim::process;
-use crate::sim::cluster::{Cluster, Mount, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::programs::{READ_WRITE, ROOT, new_inode};
-use crate::sim::run::scenario;
-use crate::types::{Errno, FileKind, Ino, LockKind, LockMode, LockOwner, LockRange};
-use crate::wire::admin::Request;
-use crate::wire::mutations::{RenameMode, XattrMode};
+use crate::cluster::{Cluster, Mount, Shape};
+use crate::faults::{Fault, Kind};
+use crate::programs::{READ_WRITE, ROOT, new_inode};
+use crate::run::scenario;
+use okapifs_client::fs::{Allocate, Handle, Lock, Place, SetAttr};
+use okapifs_client::journal::requests::{is_resent, without_receipts};
+use okapifs_client::{Fs, WalFile};
+use okapifs_protocol::types::{Errno, FileKind, Ino, LockKind, LockMode, LockOwner, LockRange};
+use okapifs_protocol::wire::admin::Request;
+use okapifs_protocol::wire::mutations::{RenameMode, XattrMode};
+use okapifs_runtime::sim::process;
 
 const END: Place = Place::End { offset: 0, known: None };
 

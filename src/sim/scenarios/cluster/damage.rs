@@ -8,15 +8,15 @@ use tokio::time::{sleep, timeout};
 
 use super::files::{Files, content};
 use super::{MIB, assert_stays, check_data, used_bytes, wait_for_status};
-use crate::env::disk::{Access, Disk};
-use crate::env::random::{Random, SystemRandom};
-use crate::sim::checker::Checker;
-use crate::sim::checks::{check_at_rest, check_leaks, eventually, wait_until_healthy};
-use crate::sim::cluster::Shape;
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::{Errno, Ino, VolumeChanges};
-use crate::wire::admin::{Request, Status};
+use crate::checker::Checker;
+use crate::checks::{check_at_rest, check_leaks, eventually, wait_until_healthy};
+use crate::cluster::Shape;
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_protocol::types::{Errno, Ino, VolumeChanges};
+use okapifs_protocol::wire::admin::{Request, Status};
+use okapifs_runtime::disk::{Access, Disk};
+use okapifs_runtime::random::{Random, SystemRandom};
 
 /// No shard of the stripe is intact, but each has lost a different block.
 #[test]

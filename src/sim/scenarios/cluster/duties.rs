@@ -4,15 +4,15 @@ use anyhow::ensure;
 
 use super::files::Files;
 use super::{MIB, server, wait_for_status, wait_until_all_vote};
-use crate::sim::checker::Checker;
-use crate::sim::checks::{eventually, wait_until_healthy};
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::tools::admin::duties;
-use crate::tools::admin::fleet::Fleet;
-use crate::types::ServerDuty::{self, Drain, Maintenance, Serve};
-use crate::types::ServerState;
+use crate::checker::Checker;
+use crate::checks::{eventually, wait_until_healthy};
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_protocol::types::ServerDuty::{self, Drain, Maintenance, Serve};
+use okapifs_protocol::types::ServerState;
+use okapifs_tools::admin::duties;
+use okapifs_tools::admin::fleet::Fleet;
 
 /// A drain cannot finish here, because each stripe needs all three failure domains.
 const SHAPE: Shape = Shape { servers: 3, data: 2, parity: 1, ..Shape::SMALL };

@@ -6,14 +6,14 @@ use tokio::time::{sleep, timeout};
 
 use super::files::Files;
 use super::{MIB, assert_stays, server, wait_for_status};
-use crate::env::sim::DiskErrors;
-use crate::env::sim::disk::SimDisk;
-use crate::sim::checks::{check_at_rest, wait_until_healthy};
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::ServerState;
-use crate::wire::admin::Status;
+use crate::checks::{check_at_rest, wait_until_healthy};
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_protocol::types::ServerState;
+use okapifs_protocol::wire::admin::Status;
+use okapifs_runtime::sim::DiskErrors;
+use okapifs_runtime::sim::disk::SimDisk;
 
 const NAME: &str = "server-1";
 const MINUTE: Duration = Duration::from_secs(60);

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::MIB;
-use crate::client::Fs;
-use crate::client::fs::{Caller, Handle, NewInode, OpenMode, Place};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::sim::cluster::{Cluster, Mount};
-use crate::types::{Attr, Errno, FileKind, Ino};
-use crate::wire::mutations::RenameMode;
+use crate::cluster::{Cluster, Mount};
+use okapifs_client::Fs;
+use okapifs_client::fs::{Caller, Handle, NewInode, OpenMode, Place};
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
+use okapifs_protocol::wire::mutations::RenameMode;
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
 
 const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 const READ: OpenMode =

@@ -6,15 +6,15 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::files::Files;
-use crate::client::fs::{Caller, Handle, Place};
-use crate::env::sim::marks::DATA_PARKED;
-use crate::env::sim::process::Process;
-use crate::env::sim::world;
-use crate::sim::claims::{Claim, Mounted, WRITE, mkdir};
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::Errno;
+use crate::claims::{Claim, Mounted, WRITE, mkdir};
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_client::fs::{Caller, Handle, Place};
+use okapifs_protocol::types::Errno;
+use okapifs_runtime::sim::marks::DATA_PARKED;
+use okapifs_runtime::sim::process::Process;
+use okapifs_runtime::sim::world;
 
 const EVICTION: Duration = Duration::from_secs(20);
 const FILE: &str = "containers/claim/file";

@@ -8,20 +8,20 @@ use tokio::time::{sleep, timeout};
 
 use super::files::Files;
 use super::wait_until_all_vote;
-use crate::client::Fs;
-use crate::client::fs::{Handle, Lock, SetAttr};
-use crate::env::sim::marks::{CHAINED, LEADS, LOCK_DELEGATION};
-use crate::env::sim::world;
-use crate::monitor::namespace::locks;
-use crate::sim::checks::wait_until_healthy;
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::mount_setup::MountSetup;
-use crate::sim::programs::stored;
-use crate::sim::run::scenario;
-use crate::sim::setup;
-use crate::types::LockMode::{self, Exclusive};
-use crate::types::{Errno, LockKind, LockOwner, LockRange};
+use crate::checks::wait_until_healthy;
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::mount_setup::MountSetup;
+use crate::programs::stored;
+use crate::run::scenario;
+use crate::setup;
+use okapifs_client::Fs;
+use okapifs_client::fs::{Handle, Lock, SetAttr};
+use okapifs_monitor::namespace::locks;
+use okapifs_protocol::types::LockMode::{self, Exclusive};
+use okapifs_protocol::types::{Errno, LockKind, LockOwner, LockRange};
+use okapifs_runtime::sim::marks::{CHAINED, LEADS, LOCK_DELEGATION};
+use okapifs_runtime::sim::world;
 
 /// Waits until a message that is sent at this mark is on its way.
 async fn just_after(mark: &str) {

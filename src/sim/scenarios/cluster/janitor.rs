@@ -11,20 +11,20 @@ use tokio::time::sleep;
 
 use super::files::{Files, content};
 use super::{MIB, server, wait_for_status, wait_until_all_vote};
-use crate::client::Fs;
-use crate::client::fs::SetAttr;
-use crate::env::sim::marks::LEADS;
-use crate::env::sim::world;
-use crate::monitor::namespace::query;
-use crate::sim::checker::Checker;
-use crate::sim::checks::{check_at_rest, eventually};
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::tools::admin::extents;
-use crate::types::timing::DOWN_TIMEOUT;
-use crate::types::{Ino, Limit, ServerState, StripeId, VolumeChanges};
-use crate::wire::admin::Request;
+use crate::checker::Checker;
+use crate::checks::{check_at_rest, eventually};
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_client::Fs;
+use okapifs_client::fs::SetAttr;
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::timing::DOWN_TIMEOUT;
+use okapifs_protocol::types::{Ino, Limit, ServerState, StripeId, VolumeChanges};
+use okapifs_protocol::wire::admin::Request;
+use okapifs_runtime::sim::marks::LEADS;
+use okapifs_runtime::sim::world;
+use okapifs_tools::admin::extents;
 
 /// More than one stripe.
 const LARGE: usize = 10 * MIB;

@@ -5,12 +5,12 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::files::Files;
-use crate::client::fs::SetAttr;
-use crate::sim::checks::{check_at_rest, wait_until_healthy};
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::{Errno, Timestamp};
+use crate::checks::{check_at_rest, wait_until_healthy};
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_client::fs::SetAttr;
+use okapifs_protocol::types::{Errno, Timestamp};
 
 /// The most operations that a mount defers.
 const DEFERRED_MAX: usize = 1024;

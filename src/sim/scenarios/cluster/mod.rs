@@ -38,13 +38,13 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::{Instant, sleep};
 
-use crate::host::config::find;
-use crate::sim::checker::Checker;
-use crate::sim::checks::eventually;
-use crate::sim::cluster::Cluster;
-use crate::tools::admin::check::Check;
-use crate::types::MonitorRole;
-use crate::wire::admin::{ServerStatus, Status};
+use crate::checker::Checker;
+use crate::checks::eventually;
+use crate::cluster::Cluster;
+use okapifs_config::find;
+use okapifs_protocol::types::MonitorRole;
+use okapifs_protocol::wire::admin::{ServerStatus, Status};
+use okapifs_tools::admin::check::Check;
 
 const MIB: usize = 1 << 20;
 

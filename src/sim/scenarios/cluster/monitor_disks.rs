@@ -7,12 +7,12 @@ use tokio::time::{sleep, timeout};
 use super::files::Files;
 use super::wait_until_all_vote;
 use super::workload::longest_wait;
-use crate::env::sim::marks::LEADS;
-use crate::env::sim::{DiskErrors, world};
-use crate::sim::checks::check_at_rest;
-use crate::sim::cluster::Shape;
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
+use crate::checks::check_at_rest;
+use crate::cluster::Shape;
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_runtime::sim::marks::LEADS;
+use okapifs_runtime::sim::{DiskErrors, world};
 
 const SHAPE: Shape = Shape { monitors: 3, ..Shape::SMALL };
 

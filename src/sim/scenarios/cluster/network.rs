@@ -10,13 +10,13 @@ use tokio::time::{Instant, sleep};
 
 use super::files::Files;
 use super::workload::longest_wait;
-use crate::env::sim::marks::LEADS;
-use crate::env::sim::world;
-use crate::sim::checks::{check_at_rest, wait_until_healthy};
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::{Errno, MonitorRole};
+use crate::checks::{check_at_rest, wait_until_healthy};
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_protocol::types::{Errno, MonitorRole};
+use okapifs_runtime::sim::marks::LEADS;
+use okapifs_runtime::sim::world;
 
 const SHAPE: Shape = Shape { monitors: 3, servers: 4, ..Shape::SMALL };
 /// The longest wait when a server fails.

@@ -9,25 +9,25 @@ use tokio::time::{sleep, timeout};
 use super::files::Files;
 use super::in_flight::{byte, set};
 use super::wait_until_all_vote;
-use crate::client::Fs;
-use crate::client::fs::{Handle, Lock};
-use crate::env::sim::marks::{
+use crate::checker::Checker;
+use crate::checks::eventually;
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::mount_setup::MountSetup;
+use crate::run::scenario;
+use crate::setup;
+use okapifs_client::Fs;
+use okapifs_client::fs::{Handle, Lock};
+use okapifs_monitor::namespace::courtesy;
+use okapifs_protocol::types::LockMode::{Exclusive, Shared};
+use okapifs_protocol::types::{Errno, LockKind, LockRange};
+use okapifs_protocol::wire::metadata::Request;
+use okapifs_protocol::wire::trust;
+use okapifs_runtime::sim::marks::{
     BORROWS_LOCKS, DATA_PARKED, DATA_REPLAYED, KEEPS_LOCKS, LEADS, LOSES_LOCKS, OLD_REPLIES,
     RECONNECTS,
 };
-use crate::env::sim::world;
-use crate::monitor::namespace::courtesy;
-use crate::sim::checker::Checker;
-use crate::sim::checks::eventually;
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::mount_setup::MountSetup;
-use crate::sim::run::scenario;
-use crate::sim::setup;
-use crate::types::LockMode::{Exclusive, Shared};
-use crate::types::{Errno, LockKind, LockRange};
-use crate::wire::metadata::Request;
-use crate::wire::trust;
+use okapifs_runtime::sim::world;
 
 const SHAPE: Shape = Shape { has_janitor: false, ..Shape::SMALL };
 /// docs/reference/guarantees.md, "Waits": a session ends after about 15 s.

@@ -8,12 +8,12 @@ use tokio::time::sleep;
 
 use super::MIB;
 use super::files::{Files, content};
-use crate::sim::checker::Checker;
-use crate::sim::checks::{check_at_rest, eventually, wait_until_healthy};
-use crate::sim::cluster::{Cluster, FastServers, Shape};
-use crate::sim::run::scenario;
-use crate::types::{Ino, VolumeChanges};
-use crate::wire::admin::Request;
+use crate::checker::Checker;
+use crate::checks::{check_at_rest, eventually, wait_until_healthy};
+use crate::cluster::{Cluster, FastServers, Shape};
+use crate::run::scenario;
+use okapifs_protocol::types::{Ino, VolumeChanges};
+use okapifs_protocol::wire::admin::Request;
 
 const SMALL: usize = 60_000;
 

@@ -6,18 +6,18 @@ use tokio::time::{sleep, timeout};
 
 use super::files::Files;
 use super::wait_until_all_vote;
-use crate::client::fs::SetAttr;
-use crate::crypto::Role;
-use crate::env::sim::{marks, world};
-use crate::env::system::rpc::Connection;
-use crate::host::config::find;
-use crate::sim::checks::check_leaks;
-use crate::sim::cluster::Shape;
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::{Incarnation, Ino};
-use crate::wire::admin::{Request, Response};
-use crate::wire::{decode, encode, metadata};
+use crate::checks::check_leaks;
+use crate::cluster::Shape;
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_client::fs::SetAttr;
+use okapifs_config::find;
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{Incarnation, Ino};
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::{decode, encode, metadata};
+use okapifs_runtime::net::rpc::Connection;
+use okapifs_runtime::sim::{marks, world};
 
 /// The grant for the write brings attributes from before the chmod, and its reply may be handled
 /// after that of the chmod.

@@ -6,12 +6,12 @@ use tokio::time::{sleep, timeout};
 
 use super::files::Files;
 use super::{MIB, wait_for_status};
-use crate::env::sim::world;
-use crate::monitor::namespace::query;
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::run::scenario;
-use crate::types::space::reboot_grace;
-use crate::types::{Ino, scale};
+use crate::cluster::{Cluster, Shape};
+use crate::run::scenario;
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::space::reboot_grace;
+use okapifs_protocol::types::{Ino, scale};
+use okapifs_runtime::sim::world;
 
 const SHAPE: Shape = Shape { mounts: 1, ..Shape::SMALL };
 

@@ -9,18 +9,18 @@ use tokio::time::sleep;
 
 use super::files::Files;
 use super::{MIB, server, wait_for_status};
-use crate::env::random::{Random, SystemRandom};
-use crate::host::config::{ConfigFile, ServerFile};
-use crate::monitor::namespace::query;
-use crate::sim::checker::Checker;
-use crate::sim::checks::{check_at_rest, eventually};
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::tools::admin::duties;
-use crate::types::{ServerChanges, ServerDuty, ServerState, StripeId, Weight};
-use crate::wire::admin::{Request, ServerStatus, Status};
-use crate::wire::events::EventKind;
+use crate::checker::Checker;
+use crate::checks::{check_at_rest, eventually};
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_config::{ConfigFile, ServerFile};
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::{ServerChanges, ServerDuty, ServerState, StripeId, Weight};
+use okapifs_protocol::wire::admin::{Request, ServerStatus, Status};
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_tools::admin::duties;
 
 #[test]
 fn one_of_three_servers_is_lost_and_replaced() {

@@ -5,11 +5,11 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::files::Files;
-use crate::client::fs::SetAttr;
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::Errno;
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_client::fs::SetAttr;
+use okapifs_protocol::types::Errno;
 
 pub(super) async fn chmod(files: &Files, path: &str, mode: u16) {
     let ino = files.stat(path).await.unwrap().ino;

@@ -7,14 +7,14 @@ use tokio::time::{sleep, timeout};
 
 use super::files::Files;
 use super::replays::chmod;
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::mount_setup::{HOME, MountSetup};
-use crate::sim::run::scenario;
-use crate::sim::setup;
-use crate::types::{ClientPolicy, Errno, Gates, Ino, Sealing, VolumeChanges};
-use crate::wire::admin::{Request, Response};
-use crate::wire::trust;
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::mount_setup::{HOME, MountSetup};
+use crate::run::scenario;
+use crate::setup;
+use okapifs_protocol::types::{ClientPolicy, Errno, Gates, Ino, Sealing, VolumeChanges};
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::trust;
 
 async fn encrypt_names(cluster: &Cluster, directory: Ino) {
     let key = cluster.admin.ask(&Request::MasterKey).await.unwrap();

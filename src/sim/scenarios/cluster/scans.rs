@@ -7,17 +7,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::files::Files;
 use super::{MIB, assert_stays, server, wait_for_status};
-use crate::env::system::monitors::MonitorLinks;
-use crate::host::config::find;
-use crate::monitor::namespace::query;
-use crate::sim::checks::{check_at_rest, check_leaks};
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::{Health, Incarnation, ServerChanges, ServerDuty, ServerState};
-use crate::wire::admin::{Request, Response, Status};
-use crate::wire::events::EventKind;
-use crate::wire::metadata;
+use crate::checks::{check_at_rest, check_leaks};
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_config::find;
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::{Health, Incarnation, ServerChanges, ServerDuty, ServerState};
+use okapifs_protocol::wire::admin::{Request, Response, Status};
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::metadata;
+use okapifs_runtime::net::monitors::MonitorLinks;
 
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 

@@ -5,12 +5,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::files::Files;
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::Ino;
-use crate::wire::admin::{Request, Response};
-use crate::wire::{metadata, mirrors};
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_protocol::types::Ino;
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::{metadata, mirrors};
 
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 
 use super::files::Files;
 use super::wait_until_all_vote;
-use crate::env::sim::marks::LEADS;
-use crate::env::sim::world;
-use crate::monitor::namespace::query;
-use crate::sim::cluster::Shape;
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::{Ino, VolumeId};
-use crate::wire::admin::Request;
-use crate::wire::mirrors;
-use crate::wire::survey::{Cursor, Row, Step, Survey};
+use crate::cluster::Shape;
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::{Ino, VolumeId};
+use okapifs_protocol::wire::admin::Request;
+use okapifs_protocol::wire::mirrors;
+use okapifs_protocol::wire::survey::{Cursor, Row, Step, Survey};
+use okapifs_runtime::sim::marks::LEADS;
+use okapifs_runtime::sim::world;
 
 #[test]
 fn a_survey_lists_every_change_once_although_each_page_has_another_leader() {

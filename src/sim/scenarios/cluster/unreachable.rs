@@ -2,16 +2,16 @@
 
 use super::files::Files;
 use super::{MIB, assert_stays, wait_for_status, wait_until_all_vote};
-use crate::env::sim::marks::LEADS;
-use crate::env::sim::net::Flaw;
-use crate::env::sim::world;
-use crate::sim::checks::wait_until_healthy;
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::tools::admin::losses::LossReport;
-use crate::types::{Health, ServerChanges, ServerDuty, ServerState};
-use crate::wire::admin::{Request, Status};
+use crate::checks::wait_until_healthy;
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_protocol::types::{Health, ServerChanges, ServerDuty, ServerState};
+use okapifs_protocol::wire::admin::{Request, Status};
+use okapifs_runtime::sim::marks::LEADS;
+use okapifs_runtime::sim::net::Flaw;
+use okapifs_runtime::sim::world;
+use okapifs_tools::admin::losses::LossReport;
 
 const SHAPE: Shape = Shape { monitors: 3, servers: 3, ..Shape::SMALL };
 const BLOCKED: Kind = Kind::Link(Flaw::BlockedPort);

@@ -5,14 +5,14 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::wait_until_all_vote;
-use crate::env::sim::marks::LEADS;
-use crate::env::sim::world;
-use crate::monitor::namespace::query;
-use crate::sim::checks::wait_until_healthy;
-use crate::sim::cluster::Shape;
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::scenario;
-use crate::types::{Levels, ServerState};
+use crate::checks::wait_until_healthy;
+use crate::cluster::Shape;
+use crate::faults::{Fault, Kind};
+use crate::run::scenario;
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::{Levels, ServerState};
+use okapifs_runtime::sim::marks::LEADS;
+use okapifs_runtime::sim::world;
 
 #[test]
 fn servers_stay_up_while_they_reconnect_at_the_new_level() {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::files::Files;
-use crate::sim::cluster::Cluster;
-use crate::types::Errno;
+use crate::cluster::Cluster;
+use okapifs_protocol::types::Errno;
 
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long the programs run before and after the script.

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::env::random::Random;
-use crate::env::sim::{marks, world};
-use crate::sim::checks;
-use crate::sim::choices::pick;
-use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, FlushFault, Kind};
-use crate::sim::run::{scenario, under_load};
+use crate::checks;
+use crate::choices::pick;
+use crate::cluster::{Cluster, Shape};
+use crate::faults::{Fault, FlushFault, Kind};
+use crate::run::{scenario, under_load};
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::{marks, world};
 
 const THREE: [&str; 3] = ["monitor-1", "monitor-2", "monitor-3"];
 

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::fmt;
 
-use crate::types::{ServerId, ShardHash, ShardIndex, StripeRecord};
-use crate::wire::shards::{ShardId, Verdict};
+use okapifs_protocol::types::{ServerId, ShardHash, ShardIndex, StripeRecord};
+use okapifs_protocol::wire::shards::{ShardId, Verdict};
 
 /// A shard that was not found to match its stripe's record.
 #[derive(Debug)]
@@ -119,7 +119,7 @@ pub(super) fn readability(wrong: &[Wrong], parity: u8) -> Readability {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Codec, ShardPlace, StripeId, Width};
+    use okapifs_protocol::types::{Codec, ShardPlace, StripeId, Width};
 
     #[test]
     fn differing_damaged_and_unchecked_shards_are_reported() {

@@ -8,19 +8,19 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use crate::host::config::{find, xattr};
-use crate::host::text::path::quoted;
-use crate::host::text::{print, when};
-use crate::tools::admin::{Admin, payload, unexpected};
-use crate::types::{Ino, StripeId};
-use crate::wire::admin::{Request, Response, Status, counted};
-use crate::wire::holders::{Holders, STRIPES_MAX};
+use crate::admin::{Admin, payload, unexpected};
+use okapifs_config::{find, xattr};
+use okapifs_protocol::types::{Ino, StripeId};
+use okapifs_protocol::wire::admin::{Request, Response, Status, counted};
+use okapifs_protocol::wire::holders::{Holders, STRIPES_MAX};
+use okapifs_text::path::quoted;
+use okapifs_text::{print, when};
 
 /// The number of paths in one request.
 const PATHS_MAX: usize = 128;
 
 /// Returns the files and snapshots that keep these stripes alive.
-pub(crate) async fn holders(admin: &Admin, stripes: &[StripeId]) -> anyhow::Result<Holders> {
+pub async fn holders(admin: &Admin, stripes: &[StripeId]) -> anyhow::Result<Holders> {
     let mut all = Holders::default();
     for some in stripes.chunks(STRIPES_MAX) {
         let mut cursor = Some((Ino(0), 0));

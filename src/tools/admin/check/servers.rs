@@ -11,14 +11,16 @@ use anyhow::Context;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::crypto::{Credentials, Role};
-use crate::env::system::rpc::Connection;
-use crate::host::text::print;
-use crate::tools::admin::extents::server_text;
-use crate::tools::admin::{Admin, payload};
-use crate::types::{PlacementMap, ServerId, ShardIndex, SignedTicket, StripeRecord, TICKET_LIFE};
-use crate::wire;
-use crate::wire::shards::{self, ShardId, Verdict};
+use crate::admin::extents::server_text;
+use crate::admin::{Admin, payload};
+use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::{
+    PlacementMap, ServerId, ShardIndex, SignedTicket, StripeRecord, TICKET_LIFE,
+};
+use okapifs_protocol::wire;
+use okapifs_protocol::wire::shards::{self, ShardId, Verdict};
+use okapifs_runtime::net::rpc::Connection;
+use okapifs_text::print;
 
 /// How long a server may take to verify a batch.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);

@@ -5,12 +5,14 @@
 use std::collections::BTreeMap;
 
 use super::Work;
-use crate::types::space::{floor, raw_room, share, suffices_after_replacement, user_room};
-use crate::types::{
+use okapifs_protocol::types::space::{
+    floor, raw_room, share, suffices_after_replacement, user_room,
+};
+use okapifs_protocol::types::{
     ServerDuty, StorageClass, VolumeChanges, VolumeEntry, VolumeId, VolumePolicy, Weight,
 };
-use crate::wire::admin::ServerStatus;
-use crate::wire::servers::Usage;
+use okapifs_protocol::wire::admin::ServerStatus;
+use okapifs_protocol::wire::servers::Usage;
 
 /// A volume with its bytes of file data.
 pub(super) struct Stored {

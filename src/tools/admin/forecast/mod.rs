@@ -11,14 +11,14 @@ use std::fmt;
 
 use self::estimate::{Estimate, Stored};
 use super::Admin;
-use crate::host::config::find::Cluster;
-use crate::host::text::print;
-use crate::types::space::{floor, low_threshold, severe_threshold};
-use crate::types::{ServerChanges, StorageClass, VolumeChanges, VolumeId};
+use okapifs_config::find::Cluster;
+use okapifs_protocol::types::space::{floor, low_threshold, severe_threshold};
+use okapifs_protocol::types::{ServerChanges, StorageClass, VolumeChanges, VolumeId};
+use okapifs_text::print;
 
 /// The work that a command starts.
 #[derive(Clone, Copy)]
-pub(crate) enum Work<'a> {
+pub enum Work<'a> {
     /// These servers get another duty, weight or class.
     Servers(&'a [String], ServerChanges),
     /// Data is rebalanced onto this server, which is new or has come from another machine.
@@ -31,13 +31,13 @@ pub(crate) enum Work<'a> {
 
 /// One sentence for each kind of space that the work affects.
 #[derive(Default)]
-pub(crate) struct Forecast {
+pub struct Forecast {
     pub(crate) notes: Vec<String>,
     pub(crate) warnings: Vec<String>,
 }
 
 impl Forecast {
-    pub(crate) async fn of(admin: &Admin, work: Work<'_>) -> Self {
+    pub async fn of(admin: &Admin, work: Work<'_>) -> Self {
         match estimates(admin, work).await {
             Ok(estimates) => Self::new(&estimates, work),
             Err(error) => Self::failed(&error),
@@ -45,14 +45,14 @@ impl Forecast {
     }
 
     /// Like [`Self::of`], for a command that has no connection of its own as a client.
-    pub(crate) async fn in_cluster(cluster: &Cluster, work: Work<'_>) -> Self {
+    pub async fn in_cluster(cluster: &Cluster, work: Work<'_>) -> Self {
         match Admin::connect(cluster).await {
             Ok(admin) => Self::of(&admin, work).await,
             Err(error) => Self::failed(&error),
         }
     }
 
-    pub(crate) fn failed(error: &anyhow::Error) -> Self {
+    pub fn failed(error: &anyhow::Error) -> Self {
         let note =
             format!("the remaining space cannot be estimated ({error:#}): watch it with `df`");
         Self { notes: vec![note], warnings: Vec::new() }
@@ -70,7 +70,7 @@ impl Forecast {
     }
 
     /// Prints to standard error, because scripts read the standard output.
-    pub(crate) fn print(&self) {
+    pub fn print(&self) {
         self.notes.iter().chain(&self.warnings).for_each(print::note);
     }
 }

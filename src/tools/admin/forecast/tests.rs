@@ -1,9 +1,9 @@
 //! Tests of the forecasts for a 2+1 volume on servers of 100 GiB, of which 95 GiB take new data.
 
 use super::*;
-use crate::types::{ServerDuty, VolumeEntry, VolumePolicy, Width};
-use crate::wire::admin::ServerStatus;
-use crate::wire::machines::samples::server;
+use okapifs_protocol::types::{ServerDuty, VolumeEntry, VolumePolicy, Width};
+use okapifs_protocol::wire::admin::ServerStatus;
+use okapifs_protocol::wire::machines::samples::server;
 
 /// Each server is given as its machine and its used GiB, and is named by its position.
 #[track_caller]

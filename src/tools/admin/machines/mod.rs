@@ -11,15 +11,15 @@ use std::net::{IpAddr, ToSocketAddrs};
 use anyhow::{anyhow, bail, ensure};
 
 use super::fleet::Fleet;
-use crate::env::system::node;
-use crate::types::{ServerDuty, ServerState};
-use crate::wire::admin::{MonitorStatus, ServerStatus, any_of, listed};
-use crate::wire::machines::{ID_PREFIX, Liveness, Machine, host};
-use crate::wire::registry::Facts;
+use okapifs_protocol::types::{ServerDuty, ServerState};
+use okapifs_protocol::wire::admin::{MonitorStatus, ServerStatus, any_of, listed};
+use okapifs_protocol::wire::machines::{ID_PREFIX, Liveness, Machine, host};
+use okapifs_protocol::wire::registry::Facts;
+use okapifs_runtime::system::node;
 
 /// The one machine that a destructive command applies to.
 #[derive(Debug)]
-pub(crate) struct Target<'a>(Machine<'a>);
+pub struct Target<'a>(Machine<'a>);
 
 impl<'a> Target<'a> {
     pub(crate) fn machine(&self) -> &Machine<'a> {
@@ -29,12 +29,12 @@ impl<'a> Target<'a> {
 
 /// The members that a command changes.
 #[derive(Debug)]
-pub(crate) struct Chosen<T> {
+pub struct Chosen<T> {
     members: T,
     /// Whether a label has selected a member that is in use, which a user must confirm.
-    pub(crate) is_healthy: bool,
+    pub is_healthy: bool,
     /// A sentence about servers that also match the label, but were left out.
-    pub(crate) spared: Option<String>,
+    pub spared: Option<String>,
 }
 
 impl<T> Chosen<T> {
@@ -42,14 +42,14 @@ impl<T> Chosen<T> {
         Self { members, is_healthy, spared: None }
     }
 
-    pub(crate) fn get(&self) -> &T {
+    pub fn get(&self) -> &T {
         &self.members
     }
 }
 
 /// The kind of change that a command makes to servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Intent {
+pub enum Intent {
     Adjust,
     Drain,
     Remove,
@@ -128,11 +128,7 @@ fn only_one<'a>(fleet: &Fleet, typed: &str, found: &[Machine<'a>]) -> anyhow::Re
 
 /// Chooses the machine for `machine remove`. A stolen machine may well be running, so its label
 /// must match no other.
-pub(crate) fn target<'a>(
-    fleet: &'a Fleet,
-    typed: &str,
-    is_stolen: bool,
-) -> anyhow::Result<Target<'a>> {
+pub fn target<'a>(fleet: &'a Fleet, typed: &str, is_stolen: bool) -> anyhow::Result<Target<'a>> {
     let found = matching(fleet, typed);
     let machine = only_one(fleet, typed, &found)?;
     let is_gone = !machine.serves() && machine.entry.is_some_and(|it| it.is_revoked && !it.is_node);
@@ -181,7 +177,7 @@ pub(crate) fn servers(fleet: &Fleet, typed: &[String]) -> anyhow::Result<Vec<Str
 }
 
 /// Chooses the servers that a command changes.
-pub(crate) fn to_change(
+pub fn to_change(
     fleet: &Fleet,
     typed: &str,
     intent: Intent,
@@ -230,10 +226,7 @@ fn refuse_doubtful(machines: &[Machine<'_>], member: &str) -> anyhow::Result<()>
 }
 
 /// Chooses the monitor that a command retires.
-pub(crate) fn monitor<'a>(
-    fleet: &'a Fleet,
-    typed: &str,
-) -> anyhow::Result<Chosen<&'a MonitorStatus>> {
+pub fn monitor<'a>(fleet: &'a Fleet, typed: &str) -> anyhow::Result<Chosen<&'a MonitorStatus>> {
     let all = &fleet.status.monitors;
     if let Some(monitor) = all.iter().find(|one| one.name == typed) {
         return Ok(Chosen::new(monitor, false));
@@ -273,7 +266,7 @@ fn matching_clients<'a>(fleet: &'a Fleet, typed: &str) -> anyhow::Result<Vec<Mac
 }
 
 /// Returns the client whose permissions a command changes.
-pub(crate) fn client<'a>(fleet: &'a Fleet, typed: &str) -> anyhow::Result<&'a str> {
+pub fn client<'a>(fleet: &'a Fleet, typed: &str) -> anyhow::Result<&'a str> {
     let found = matching_clients(fleet, typed)?;
     let valid =
         Vec::from_iter(found.iter().filter(|one| one.entry.is_some_and(|it| !it.is_revoked)));
@@ -285,10 +278,7 @@ pub(crate) fn client<'a>(fleet: &'a Fleet, typed: &str) -> anyhow::Result<&'a st
 
 /// Chooses the machine whose client a command revokes. A client's own name selects it, unless the
 /// name also fits a dead machine that this one may have replaced.
-pub(crate) fn client_to_revoke<'a>(
-    fleet: &'a Fleet,
-    typed: &str,
-) -> anyhow::Result<Chosen<Machine<'a>>> {
+pub fn client_to_revoke<'a>(fleet: &'a Fleet, typed: &str) -> anyhow::Result<Chosen<Machine<'a>>> {
     let found = matching_clients(fleet, typed)?;
     let is_dead = |machine: &Machine<'_>| machine.liveness() == Liveness::Dead;
     let machine = match found.iter().find(|one| one.id == typed) {
@@ -306,11 +296,7 @@ pub(crate) fn client_to_revoke<'a>(
 /// Says why a new monitor on this machine would make the cluster depend on it, if it would.
 /// `listen` may be the address of another host, to which the user will move the monitor's
 /// directory.
-pub(crate) fn crowding(
-    fleet: &Fleet,
-    listen: Option<&str>,
-    replaced: Option<&str>,
-) -> Option<String> {
+pub fn crowding(fleet: &Fleet, listen: Option<&str>, replaced: Option<&str>) -> Option<String> {
     let machines = fleet.serving();
     let found = listen.map_or_else(|| machines.clone(), |address| matching(fleet, host(address)));
     let here = found.iter().find(|machine| machine.id == fleet.own_id)?;

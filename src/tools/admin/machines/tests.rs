@@ -1,9 +1,9 @@
 //! Resolves each kind of label for each destructive command.
 
 use super::*;
-use crate::types::ServerId;
-use crate::wire::machines::samples::{self, cluster};
-use crate::wire::registry::{Entry, Registry};
+use okapifs_protocol::types::ServerId;
+use okapifs_protocol::wire::machines::samples::{self, cluster};
+use okapifs_protocol::wire::registry::{Entry, Registry};
 
 /// Machine `at` joins as `id`, with a server and a monitor.
 fn join(fleet: &mut Fleet, at: u8, id: &str) {

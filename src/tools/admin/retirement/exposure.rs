@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use super::inventory::{Inventory, kept};
-use crate::env::clock::{Clock, SystemClock};
-use crate::tools::admin::fleet::Fleet;
-use crate::tools::admin::volumes::Volume;
-use crate::tools::admin::{Admin, tokens};
-use crate::types::StorageClass;
-use crate::wire::admin::listed;
-use crate::wire::lending;
-use crate::wire::machines::ID_PREFIX;
-use crate::wire::registry::{FIRST_MACHINE, Registry};
+use crate::admin::fleet::Fleet;
+use crate::admin::volumes::Volume;
+use crate::admin::{Admin, tokens};
+use okapifs_protocol::types::StorageClass;
+use okapifs_protocol::wire::admin::listed;
+use okapifs_protocol::wire::lending;
+use okapifs_protocol::wire::machines::ID_PREFIX;
+use okapifs_protocol::wire::registry::{FIRST_MACHINE, Registry};
+use okapifs_runtime::clock::{Clock, SystemClock};
 
 /// Returns one sentence for each thing that remains exposed.
 pub(super) async fn list(admin: &Admin, id: &str, held: &Inventory) -> anyhow::Result<Vec<String>> {

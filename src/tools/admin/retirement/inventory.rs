@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::tools::admin::fleet::Fleet;
-use crate::tools::admin::{Admin, tokens};
-use crate::types::TokenHash;
-use crate::wire::admin::{MonitorStatus, counted, listed};
-use crate::wire::machines::Liveness;
-use crate::wire::mirrors::Mirror;
-use crate::wire::trust::{ClientEntry, server_name};
+use crate::admin::fleet::Fleet;
+use crate::admin::{Admin, tokens};
+use okapifs_protocol::types::TokenHash;
+use okapifs_protocol::wire::admin::{MonitorStatus, counted, listed};
+use okapifs_protocol::wire::machines::Liveness;
+use okapifs_protocol::wire::mirrors::Mirror;
+use okapifs_protocol::wire::trust::{ClientEntry, server_name};
 
 pub(super) struct Inventory {
     pub(super) liveness: Liveness,

@@ -19,14 +19,16 @@ use super::forecast::{Forecast, Work};
 use super::machines::Target;
 use super::volumes::Volume;
 use super::{Admin, duties, summary, tokens};
-use crate::host::text::print;
-use crate::types::timing::SESSION_TIMEOUT;
-use crate::types::{MonitorRole, ServerChanges, ServerDuty, ServerState};
-use crate::wire::admin::{LACKS_SPACE, MonitorStatus, Request, Response, counted, listed};
-use crate::wire::machines::Liveness;
-use crate::wire::mirrors::{self, Mirror};
-use crate::wire::registry::agent_of_machine;
-use crate::wire::trust::{self, ClientEntry, MemberKind};
+use okapifs_protocol::types::timing::SESSION_TIMEOUT;
+use okapifs_protocol::types::{MonitorRole, ServerChanges, ServerDuty, ServerState};
+use okapifs_protocol::wire::admin::{
+    LACKS_SPACE, MonitorStatus, Request, Response, counted, listed,
+};
+use okapifs_protocol::wire::machines::Liveness;
+use okapifs_protocol::wire::mirrors::{self, Mirror};
+use okapifs_protocol::wire::registry::agent_of_machine;
+use okapifs_protocol::wire::trust::{self, ClientEntry, MemberKind};
+use okapifs_text::print;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -40,7 +42,7 @@ const PLACELESS_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN: ServerChanges =
     ServerChanges { duty: Some(ServerDuty::Drain), weight: None, class: None };
 
-pub(crate) struct Retirement<'a> {
+pub struct Retirement<'a> {
     admin: &'a Admin,
     id: String,
     name: String,
@@ -48,11 +50,7 @@ pub(crate) struct Retirement<'a> {
 
 impl<'a> Retirement<'a> {
     /// Fails if the cluster or this command needs the machine.
-    pub(crate) fn new(
-        admin: &'a Admin,
-        fleet: &Fleet,
-        target: &Target<'_>,
-    ) -> anyhow::Result<Self> {
+    pub fn new(admin: &'a Admin, fleet: &Fleet, target: &Target<'_>) -> anyhow::Result<Self> {
         let machine = target.machine();
         let name = machine.selector(&fleet.machines());
         ensure!(
@@ -71,7 +69,7 @@ impl<'a> Retirement<'a> {
     }
 
     /// Says what the removal would do.
-    pub(crate) async fn question(&self, is_stolen: bool) -> anyhow::Result<String> {
+    pub async fn question(&self, is_stolen: bool) -> anyhow::Result<String> {
         let (held, name) = (self.inventory().await?, &self.name);
         let items = held.items(is_stolen);
         if items.is_empty() {
@@ -87,12 +85,12 @@ impl<'a> Retirement<'a> {
     }
 
     /// Says how much space the other machines would have left.
-    pub(crate) async fn forecast(&self) -> anyhow::Result<Forecast> {
+    pub async fn forecast(&self) -> anyhow::Result<Forecast> {
         Ok(Forecast::of(self.admin, Work::Servers(&self.inventory().await?.servers, DRAIN)).await)
     }
 
     /// Moves the machine's data and its monitor away while it still works, if it does.
-    pub(crate) async fn remove(&self) -> anyhow::Result<()> {
+    pub async fn remove(&self) -> anyhow::Result<()> {
         let held = self.inventory().await?;
         if held.liveness == Liveness::Dead {
             self.retire_node().await?;
@@ -106,7 +104,7 @@ impl<'a> Retirement<'a> {
     }
 
     /// Locks the machine out first, and rebuilds its data from the other machines.
-    pub(crate) async fn remove_stolen(&self) -> anyhow::Result<()> {
+    pub async fn remove_stolen(&self) -> anyhow::Result<()> {
         // Without its client, the machine can neither add to its inventory nor fetch the new keys.
         if self.inventory().await?.client.is_some() {
             self.revoke(MemberKind::Client, &self.id).await?;

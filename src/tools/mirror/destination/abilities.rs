@@ -18,10 +18,10 @@ use rustix::fs::{
 
 use super::calls::{is_full, stored, sync, unless_refused};
 use super::home::HOME;
-use crate::env::system::beneath::{Dir, PathError, by_descriptor};
-use crate::env::system::copy::{set_mode, xattr, xattr_names};
-use crate::types::acl::{ACCESS_ACL, Acl, is_acl};
-use crate::wire::admin::any_of;
+use okapifs_protocol::types::acl::{ACCESS_ACL, Acl, is_acl};
+use okapifs_protocol::wire::admin::any_of;
+use okapifs_runtime::system::beneath::{Dir, PathError, by_descriptor};
+use okapifs_runtime::system::copy::{set_mode, xattr, xattr_names};
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// The units in which filesystems store times.
@@ -29,7 +29,7 @@ const TIME_STEPS_NS: [u64; 7] = [1, 100, 1000, 1_000_000, 10_000_000, SECOND_NS,
 const HOLE_BYTES: u64 = 512 << 10;
 
 #[expect(clippy::struct_excessive_bools, reason = "each ability is independent of the others")]
-pub(in crate::tools::mirror) struct Abilities {
+pub(in crate::mirror) struct Abilities {
     pub(super) owners: bool,
     pub(super) modes: bool,
     /// Whether root may ignore modes. A share may treat root as an ordinary user.
@@ -41,9 +41,9 @@ pub(in crate::tools::mirror) struct Abilities {
     /// The extended attributes that the filesystem gives to each new file. `None` if it cannot
     /// list any.
     pub(super) own_xattrs: Option<BTreeSet<OsString>>,
-    pub(in crate::tools::mirror) hard_links: bool,
+    pub(in crate::mirror) hard_links: bool,
     /// Whether link counts and inode numbers show which names share a file.
-    pub(in crate::tools::mirror) link_counts: bool,
+    pub(in crate::mirror) link_counts: bool,
     pub(super) symlinks: bool,
     /// Whether a symbolic link has its own owner and times. sshfs would change its target instead.
     pub(super) symlink_attributes: bool,
@@ -110,12 +110,12 @@ impl Abilities {
     }
 
     /// Returns true if a copy's mtime is as close to the original's as the filesystem allows.
-    pub(in crate::tools::mirror) fn has_mtime(&self, copy: &Metadata, original: &Metadata) -> bool {
+    pub(in crate::mirror) fn has_mtime(&self, copy: &Metadata, original: &Metadata) -> bool {
         mtime_ns(copy).abs_diff(mtime_ns(original)) < u128::from(self.time_step_ns.unwrap_or(1))
     }
 
     /// Returns true if a change of this copy may also change the copy of another path.
-    pub(in crate::tools::mirror) fn may_be_shared(&self, copy: &Metadata) -> bool {
+    pub(in crate::mirror) fn may_be_shared(&self, copy: &Metadata) -> bool {
         !copy.is_dir() && (!self.link_counts || copy.nlink() > 1)
     }
 
@@ -134,7 +134,7 @@ impl Abilities {
     }
 
     /// Describes the limits of the whole mirror, including the files of earlier runs.
-    pub(in crate::tools::mirror) fn limits(&self) -> Vec<String> {
+    pub(in crate::mirror) fn limits(&self) -> Vec<String> {
         let lacks = Vec::from_iter(self.all().into_iter().filter(|it| !it.0).map(|it| it.1));
         let step = self.time_step_ns.filter(|ns| *ns > 1).map(Duration::from_nanos);
         let sentences = [

@@ -16,11 +16,11 @@ use rustix::fs::{XattrFlags, removexattr, setxattr};
 
 use super::Destination;
 use super::calls::{is_full, stored, unless_refused};
-use crate::env::system::beneath::{Dir, PathError, by_descriptor};
-use crate::env::system::copy::{copy_times, set_mode, xattr, xattr_names, xattrs};
-use crate::tools::mirror::original::Original;
-use crate::tools::mirror::report::Loss;
-use crate::types::acl::{ACCESS_ACL, is_acl, without_acl};
+use crate::mirror::original::Original;
+use crate::mirror::report::Loss;
+use okapifs_protocol::types::acl::{ACCESS_ACL, is_acl, without_acl};
+use okapifs_runtime::system::beneath::{Dir, PathError, by_descriptor};
+use okapifs_runtime::system::copy::{copy_times, set_mode, xattr, xattr_names, xattrs};
 
 /// The attributes of an original.
 struct Wanted {
@@ -41,7 +41,7 @@ impl Wanted {
 }
 
 impl Destination<'_> {
-    pub(in crate::tools::mirror) fn set_attributes(
+    pub(in crate::mirror) fn set_attributes(
         &self,
         original: Original<'_>,
         path: &Path,
@@ -51,7 +51,7 @@ impl Destination<'_> {
 
     /// Removes the access to a copy that its original does not give. Call this before it gets new
     /// content.
-    pub(in crate::tools::mirror) fn restrict(
+    pub(in crate::mirror) fn restrict(
         &self,
         original: Original<'_>,
         path: &Path,
@@ -69,13 +69,13 @@ impl Destination<'_> {
     }
 
     /// Leaves a copy to its owner alone, until it gets its attributes again.
-    pub(in crate::tools::mirror) fn close(&self, path: &Path) -> Result<(), PathError> {
+    pub(in crate::mirror) fn close(&self, path: &Path) -> Result<(), PathError> {
         let (copy, mode) = (self.root.handle(path)?, self.root.metadata(path)?.mode());
         self.set_mode(&copy, mode & 0o700).map_err(self.root.error(path))
     }
 
     /// Returns true if a copy has the owner, mode and mtime that it can have.
-    pub(in crate::tools::mirror) fn has_attributes(
+    pub(in crate::mirror) fn has_attributes(
         &self,
         original: Original<'_>,
         copy: &Metadata,
@@ -255,7 +255,7 @@ fn without_owner(mode: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::acl::Acl;
+    use okapifs_protocol::types::acl::Acl;
 
     #[test]
     fn a_lost_acl_or_group_gives_no_user_more_access() {

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, statx};
 use rustix::io::Errno;
 
-use crate::env::system::beneath::{Dir, PathError};
+use okapifs_runtime::system::beneath::{Dir, PathError};
 
 /// The errors of a disk, a connection or this machine. Filesystems use almost any other error for a
 /// feature that they lack.

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::env::system::copy::next_data;
+use okapifs_runtime::system::copy::next_data;
 
 const CHUNK_BYTES: u64 = 1 << 20;
 /// The unit in which an existing file is compared and rewritten.

@@ -16,11 +16,11 @@ use rustix::io::Errno;
 use super::Destination;
 use super::calls::{drop_cache, is_full, is_refusal, sync, sync_dir, unless_refused};
 use super::content::{self, Failure, Patch};
-use crate::env::system::beneath::{Dir, PathError};
-use crate::env::system::extents::shared_bytes;
-use crate::host::text::path::quoted;
-use crate::tools::mirror::original::Original;
-use crate::tools::mirror::report::Loss;
+use crate::mirror::original::Original;
+use crate::mirror::report::Loss;
+use okapifs_runtime::system::beneath::{Dir, PathError};
+use okapifs_runtime::system::extents::shared_bytes;
+use okapifs_text::path::quoted;
 
 type Losses = BTreeSet<Loss>;
 /// Is called with the number of bytes of each write.
@@ -28,7 +28,7 @@ type Wrote<'a> = &'a dyn Fn(u64);
 
 impl Destination<'_> {
     /// Returns true if a symbolic link is known to have its original's target.
-    pub(in crate::tools::mirror) fn has_target(
+    pub(in crate::mirror) fn has_target(
         &self,
         original: Original<'_>,
         path: &Path,
@@ -37,7 +37,7 @@ impl Destination<'_> {
     }
 
     /// Returns true if a regular file of the right size can be read, and has its original's bytes.
-    pub(in crate::tools::mirror) fn has_bytes(
+    pub(in crate::mirror) fn has_bytes(
         &self,
         original: Original<'_>,
         path: &Path,
@@ -68,7 +68,7 @@ impl Destination<'_> {
     }
 
     /// Puts a new copy of anything but a directory at a path. `old` is the file that is there now.
-    pub(in crate::tools::mirror) fn copy(
+    pub(in crate::mirror) fn copy(
         &self,
         (original, wanted): (Original<'_>, &Metadata),
         (path, old): (&Path, Option<&Metadata>),
@@ -92,11 +92,7 @@ impl Destination<'_> {
     }
 
     /// Gives the copy at one path another name. Returns false if the filesystem refuses that.
-    pub(in crate::tools::mirror) fn link(
-        &self,
-        first: &Path,
-        path: &Path,
-    ) -> Result<bool, PathError> {
+    pub(in crate::mirror) fn link(&self, first: &Path, path: &Path) -> Result<bool, PathError> {
         let file = self.root.handle(first)?;
         let linked = self.room.write(0, || self.install(path, |dir, name| dir.link(&file, name)));
         Ok(unless_refused(linked).map_err(self.root.error(path))?.is_some())
@@ -104,7 +100,7 @@ impl Destination<'_> {
 
     /// Writes the changed blocks into a copy that has no other names. Returns `None`, and changes
     /// nothing, if the copy cannot be read or opened for writing.
-    pub(in crate::tools::mirror) fn patch_in_place(
+    pub(in crate::mirror) fn patch_in_place(
         &self,
         (original, wanted): (Original<'_>, &Metadata),
         (path, old): (&Path, &Metadata),

@@ -24,15 +24,15 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use super::calls::{sync, sync_dir, unless_refused};
-use crate::env::system::beneath::{Dir, PathError, hidden_name, if_missing};
-use crate::env::system::copy::set_mode;
-use crate::env::system::node;
-use crate::host::text::path::quoted;
-use crate::tools::mirror::doubts::Check;
-use crate::tools::mirror::state::State;
+use crate::mirror::doubts::Check;
+use crate::mirror::state::State;
+use okapifs_runtime::system::beneath::{Dir, PathError, hidden_name, if_missing};
+use okapifs_runtime::system::copy::set_mode;
+use okapifs_runtime::system::node;
+use okapifs_text::path::quoted;
 
 /// The name of the state directory.
-pub(in crate::tools::mirror) const HOME: &str = ".okapifs-mirror";
+pub(in crate::mirror) const HOME: &str = ".okapifs-mirror";
 /// The names that filesystems, desktops and file servers create at the top of a disk or share.
 const OF_THE_DISK: [&str; 17] = [
     "lost+found",
@@ -56,7 +56,7 @@ const OF_THE_DISK: [&str; 17] = [
 
 #[derive(Debug, thiserror::Error)]
 #[error("another run{run} is working on {path}: wait until it has finished")]
-pub(in crate::tools::mirror) struct InUse {
+pub(in crate::mirror) struct InUse {
     run: String,
     path: String,
 }
@@ -186,7 +186,7 @@ fn read(dir: &Dir, name: &str) -> Result<Option<Vec<u8>>, PathError> {
 }
 
 /// Returns the state of the mirror in a directory without locking it, if it can be read.
-pub(in crate::tools::mirror) fn peek(path: &Path) -> Option<State> {
+pub(in crate::mirror) fn peek(path: &Path) -> Option<State> {
     state_in(&Dir::open(path).ok()?, Path::new(""))
 }
 
@@ -195,7 +195,7 @@ pub(super) fn state_in(top: &Dir, below: &Path) -> Option<State> {
 }
 
 /// Returns false for the names at the top of a destination that need not be part of the copy.
-pub(in crate::tools::mirror) fn is_content(name: &OsStr) -> bool {
+pub(in crate::mirror) fn is_content(name: &OsStr) -> bool {
     name != HOME
         && !name.as_bytes().starts_with(b".Trash-")
         && !OF_THE_DISK.iter().any(|other| name.eq_ignore_ascii_case(other))

@@ -49,9 +49,9 @@ use self::staging::Staging;
 use super::doubts::Check;
 use super::state::State;
 use super::trouble::Trouble;
-use crate::env::system::beneath::{Dir, PathError, if_missing};
-use crate::fuse::disk_of;
-use crate::host::text::path::quoted;
+use okapifs_fuse::disk_of;
+use okapifs_runtime::system::beneath::{Dir, PathError, if_missing};
+use okapifs_text::path::quoted;
 
 pub(super) struct Destination<'a> {
     root: Dir,

@@ -12,9 +12,9 @@ use super::Destination;
 use super::calls::{is_full, stored, sync_dir};
 use super::home::{HOME, is_content};
 use super::staging::must_list;
-use crate::env::system::beneath::{Dir, PathError, hidden_name, if_missing};
-use crate::tools::mirror::doubts::Check;
-use crate::tools::mirror::original::Original;
+use crate::mirror::doubts::Check;
+use crate::mirror::original::Original;
+use okapifs_runtime::system::beneath::{Dir, PathError, hidden_name, if_missing};
 
 /// To rename over a file, ntfs-3g adds a suffix to its name, and leaves a stray if that is too
 /// long.
@@ -32,7 +32,7 @@ type Entry<'a> = (&'a Dir, &'a OsStr);
 
 impl Destination<'_> {
     /// Lists the mirrored names in a directory.
-    pub(in crate::tools::mirror) fn names(&self, dir: &Path) -> Result<Vec<OsString>, PathError> {
+    pub(in crate::mirror) fn names(&self, dir: &Path) -> Result<Vec<OsString>, PathError> {
         let mut names = Original { dir: &self.root, path: dir }.names()?;
         if dir.as_os_str().is_empty() {
             names.retain(|name| is_content(name));
@@ -41,18 +41,12 @@ impl Destination<'_> {
     }
 
     /// Looks at a path. It is an error if the path leads to a file that is spelled differently.
-    pub(in crate::tools::mirror) fn find(
-        &self,
-        path: &Path,
-    ) -> Result<Option<Metadata>, PathError> {
+    pub(in crate::mirror) fn find(&self, path: &Path) -> Result<Option<Metadata>, PathError> {
         self.look(path, || self.spellings.has(&self.root, path))
     }
 
     /// Like [`Self::find`], but a file with another spelling counts as absent.
-    pub(in crate::tools::mirror) fn exact(
-        &self,
-        path: &Path,
-    ) -> Result<Option<Metadata>, PathError> {
+    pub(in crate::mirror) fn exact(&self, path: &Path) -> Result<Option<Metadata>, PathError> {
         match self.find(path) {
             Err(error) if error.error.get_ref().is_some_and(|it| it.is::<Collision>()) => Ok(None),
             found => found,
@@ -84,12 +78,12 @@ impl Destination<'_> {
     }
 
     /// Makes the changes of a directory's entries durable.
-    pub(in crate::tools::mirror) fn sync_dir(&self, path: &Path) -> Result<(), PathError> {
+    pub(in crate::mirror) fn sync_dir(&self, path: &Path) -> Result<(), PathError> {
         sync_dir(&self.root.dir(path)?)
     }
 
     /// Creates a private directory, and sets aside anything else that is at its path.
-    pub(in crate::tools::mirror) fn make_dir(&self, path: &Path) -> Result<(), PathError> {
+    pub(in crate::mirror) fn make_dir(&self, path: &Path) -> Result<(), PathError> {
         let make = |entry @ (parent, name): Entry<'_>, old: Option<Metadata>| {
             old.map(|_| self.keep(entry, path)).transpose()?;
             parent.make_dir(name, 0o700)
@@ -98,43 +92,31 @@ impl Destination<'_> {
     }
 
     /// Removes what is at a path, and keeps it among the replaced files.
-    pub(in crate::tools::mirror) fn set_aside(&self, path: &Path) -> Result<(), PathError> {
+    pub(in crate::mirror) fn set_aside(&self, path: &Path) -> Result<(), PathError> {
         self.change(path, false, |entry, _| self.keep(entry, path))
     }
 
     /// Moves what is at a path into the holding directory.
-    pub(in crate::tools::mirror) fn hold(
-        &self,
-        path: &Path,
-        slot: &OsStr,
-    ) -> Result<(), PathError> {
+    pub(in crate::mirror) fn hold(&self, path: &Path, slot: &OsStr) -> Result<(), PathError> {
         self.change(path, false, |(parent, name), _| parent.move_to(name, &self.moving, slot))
     }
 
-    pub(in crate::tools::mirror) fn held(&self) -> Result<Vec<OsString>, PathError> {
+    pub(in crate::mirror) fn held(&self) -> Result<Vec<OsString>, PathError> {
         Original { dir: &self.moving, path: Path::new("") }.names()
     }
 
     /// Fails if the destination rejects or alters the last name of a path.
-    pub(in crate::tools::mirror) fn try_name(&self, path: &Path) -> Result<(), PathError> {
+    pub(in crate::mirror) fn try_name(&self, path: &Path) -> Result<(), PathError> {
         self.staging.try_name(path.file_name().unwrap_or_default())
     }
 
     /// Moves an entry of the holding directory to a path, and sets aside what is there.
-    pub(in crate::tools::mirror) fn place(
-        &self,
-        slot: &OsStr,
-        path: &Path,
-    ) -> Result<(), PathError> {
+    pub(in crate::mirror) fn place(&self, slot: &OsStr, path: &Path) -> Result<(), PathError> {
         self.put((&self.moving, slot), path)
     }
 
     /// Sets an entry of the holding directory aside, because it cannot get this path.
-    pub(in crate::tools::mirror) fn give_up(
-        &self,
-        slot: &OsStr,
-        path: &Path,
-    ) -> Result<(), PathError> {
+    pub(in crate::mirror) fn give_up(&self, slot: &OsStr, path: &Path) -> Result<(), PathError> {
         let entry = (&self.moving, slot);
         self.keep(entry, path).or_else(|_| self.keep(entry, slot.as_ref()))
     }

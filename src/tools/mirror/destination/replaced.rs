@@ -17,10 +17,10 @@ use jiff::fmt::strtime;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::system::beneath::{Dir, PathError, if_missing};
-use crate::env::system::extents::shared_bytes;
-use crate::host::text::path::quoted;
+use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_runtime::system::beneath::{Dir, PathError, if_missing};
+use okapifs_runtime::system::extents::shared_bytes;
+use okapifs_text::path::quoted;
 
 const KEPT_S: i64 = 7 * 24 * 3600;
 const RESERVE_INODES: u64 = 200;

@@ -8,10 +8,10 @@ use rustix::fs::OFlags;
 
 use super::Destination;
 use super::home::{HOME, state_in};
-use crate::env::system::beneath::PathError;
-use crate::env::system::lock::is_unlocked;
-use crate::host::config::node_dir::AGENT;
-use crate::host::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
+use okapifs_config::node_dir::AGENT;
+use okapifs_config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
+use okapifs_runtime::system::beneath::PathError;
+use okapifs_runtime::system::lock::is_unlocked;
 
 /// Each kind of member, with the subdirectory that has its keys, and its configuration file there.
 const MEMBERS: [(&str, &str, &str); 4] = [
@@ -21,22 +21,22 @@ const MEMBERS: [(&str, &str, &str); 4] = [
     ("an OkapiFS client", "", ClientFile::NAME),
 ];
 
-pub(in crate::tools::mirror) struct Resident {
-    pub(in crate::tools::mirror) dir: PathBuf,
-    pub(in crate::tools::mirror) kind: &'static str,
+pub(in crate::mirror) struct Resident {
+    pub(in crate::mirror) dir: PathBuf,
+    pub(in crate::mirror) kind: &'static str,
     /// The path by which it was recognized.
-    pub(in crate::tools::mirror) marker: PathBuf,
+    pub(in crate::mirror) marker: PathBuf,
 }
 
 impl Resident {
-    pub(in crate::tools::mirror) fn in_the_way(self) -> PathError {
+    pub(in crate::mirror) fn in_the_way(self) -> PathError {
         let why = format!("{} is in its place; move that out of the destination", self.kind);
         PathError { path: self.dir, error: io::Error::other(why) }
     }
 }
 
 impl Destination<'_> {
-    pub(in crate::tools::mirror) fn resident(&self, dir: &Path) -> Option<Resident> {
+    pub(in crate::mirror) fn resident(&self, dir: &Path) -> Option<Resident> {
         let resident = |kind, marker| Resident { dir: dir.to_owned(), kind, marker };
         if state_in(&self.root, dir).is_some() {
             return Some(resident("another mirror", dir.join(HOME)));
@@ -49,10 +49,7 @@ impl Destination<'_> {
     }
 
     /// Returns the residents at or below a path, outer ones first.
-    pub(in crate::tools::mirror) fn residents_in(
-        &self,
-        top: &Path,
-    ) -> Result<Vec<Resident>, PathError> {
+    pub(in crate::mirror) fn residents_in(&self, top: &Path) -> Result<Vec<Resident>, PathError> {
         let is_directory = self.exact(top)?.is_some_and(|found| found.is_dir());
         let mut left = Vec::from_iter(is_directory.then(|| top.to_owned()));
         let mut found = Vec::new();
@@ -70,7 +67,7 @@ impl Destination<'_> {
     }
 
     /// Returns true if a process holds a member's lock, which proves that it is not a mere copy.
-    pub(in crate::tools::mirror) fn is_running(&self, resident: &Resident) -> bool {
+    pub(in crate::mirror) fn is_running(&self, resident: &Resident) -> bool {
         let lock = self.root.regular(resident.marker.with_file_name("lock"), OFlags::RDONLY);
         lock.is_ok_and(|lock| matches!(is_unlocked(&lock), Ok(false)))
     }

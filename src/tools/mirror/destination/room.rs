@@ -16,8 +16,8 @@ use rustix::io::Errno;
 use super::calls::is_full;
 use super::home::Home;
 use super::replaced::Replaced;
-use crate::env::system::beneath::{Dir, PathError};
-use crate::fuse::disk_of;
+use okapifs_fuse::disk_of;
+use okapifs_runtime::system::beneath::{Dir, PathError};
 
 /// This much space stays free, so that a full destination can still save its state.
 const RESERVE_BYTES: u64 = 1 << 20;
@@ -25,7 +25,7 @@ const RESERVE_BYTES: u64 = 1 << 20;
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the destinations of this machine's other mirrors.
-pub(in crate::tools::mirror) type Neighbours<'a> = &'a (dyn Fn() -> Vec<PathBuf> + Sync);
+pub(in crate::mirror) type Neighbours<'a> = &'a (dyn Fn() -> Vec<PathBuf> + Sync);
 
 pub(super) struct Room<'a> {
     pub(super) replaced: Replaced,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::env::system::beneath::{Dir, PathError};
+use okapifs_runtime::system::beneath::{Dir, PathError};
 
 const DIRECTORIES_MAX: usize = 4096;
 

@@ -9,7 +9,7 @@ use std::io::{self, Write};
 use parking_lot::Mutex;
 
 use super::calls::sync;
-use crate::env::system::beneath::{Dir, PathError, hidden_name};
+use okapifs_runtime::system::beneath::{Dir, PathError, hidden_name};
 
 pub(super) struct Staging {
     dir: Dir,

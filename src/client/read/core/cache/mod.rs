@@ -16,8 +16,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::types::limits::BLOCK;
-use crate::types::{ShardIndex, StripeId};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{ShardIndex, StripeId};
 
 /// The most blocks in a prefetched run: 4 MiB. A hard disk would seek between the parts of a
 /// shard if they were requested separately.

@@ -1,7 +1,7 @@
 //! Tests of the block cache, alone and under sequential readers with read-ahead.
 
 use super::*;
-use crate::client::prefetch::readahead::ReadAhead;
+use crate::prefetch::readahead::ReadAhead;
 
 const MIB: u64 = 1 << 20;
 const BLOCKS: u32 = 256;
@@ -182,12 +182,12 @@ fn a_slow_stream_beside_a_fast_one_reads_nothing_in_vain() {
 fn a_stream_does_not_evict_the_blocks_of_a_random_reader() {
     let (mut cache, size) = (Cache::new(96 * MIB), 1024 * MIB);
     let mut stream = Reader::new(1);
-    let (mut random, mut missed) = (crate::codec::tests::Random(7), 0);
+    let (mut random, mut missed) = (okapifs_protocol::codec::tests::Random(7), 0);
     for step in 0..size / (128 << 10) {
         stream.step(&mut cache, size);
         for _ in 0..10 {
             // 16 MiB of a database, a block at a time.
-            let block = u32::try_from(random.next() % 4096).expect("small");
+            let block = u32::try_from(random.u64() % 4096).expect("small");
             if cache.parts(shard(2), &(block..block + 1)) == [Part::Missing(block..block + 1)] {
                 missed += u64::from(step > 2000);
                 cache.arrived(shard(2), block, data(1));

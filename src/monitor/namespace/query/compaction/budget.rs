@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::types::limits::BLOCK;
-use crate::types::{ServerId, StripeRecord, VolumeEntry, Width};
-use crate::wire::compaction::is_worth_the_reserve;
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{ServerId, StripeRecord, VolumeEntry, Width};
+use okapifs_protocol::wire::compaction::is_worth_the_reserve;
 
 /// A shard's head and authentication tags add about one block, and a byte for this many bytes.
 const OVERHEAD_PART: u64 = 64;

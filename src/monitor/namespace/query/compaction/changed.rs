@@ -11,9 +11,9 @@ use std::ops::{Range, RangeInclusive};
 use super::super::super::keys;
 use super::super::super::records::Stripe;
 use super::super::super::txn::parse;
-use crate::monitor::store::{Batch, StoreError};
-use crate::types::limits::STRIPE_RANGE;
-use crate::types::{OpSeq, StripeId};
+use crate::store::{Batch, StoreError};
+use okapifs_protocol::types::limits::STRIPE_RANGE;
+use okapifs_protocol::types::{OpSeq, StripeId};
 
 /// Changes in further ranges are left to the pass over all stripes.
 const RANGES_MAX: usize = 1024;

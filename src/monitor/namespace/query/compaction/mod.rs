@@ -42,14 +42,14 @@ use super::super::keys::{self, WINDOW_BYTES};
 use super::super::records::Stripe;
 use super::super::txn::{get, scan};
 use super::super::{encryption, history, stripes};
-use crate::env::knob;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::limits::BLOCK;
-use crate::types::{
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{
     Extent, Ino, OpSeq, RoomKind, ServerId, StorageClass, StripeId, StripeRecord, VolumeEntry,
     VolumeId, Width, scale,
 };
-use crate::wire::compaction::{Portion, Relocate, is_worth_the_reserve, live_bytes};
+use okapifs_protocol::wire::compaction::{Portion, Relocate, is_worth_the_reserve, live_bytes};
+use okapifs_runtime::knob;
 
 /// The number of stripes examined per call. The second limit applies to a search for stripes at
 /// risk, which must be found quickly.
@@ -206,13 +206,9 @@ struct Work {
     trade: Option<Trade>,
 }
 
-/// Searches the next stripes for work, and records the work that it finds as handed out.
-pub fn find_compaction(read: &dyn Read, outlook: &mut Outlook) -> Result<Looked, StoreError> {
-    find_compaction_in(read, outlook, &Scope::default()).map(|(looked, _)| looked)
-}
-
-/// Like [`find_compaction`], within these limits.
-pub(crate) fn find_compaction_in(
+/// Searches the next stripes for work within these limits, and records the work that it finds as
+/// handed out.
+pub(crate) fn find_compaction(
     read: &dyn Read,
     outlook: &mut Outlook,
     scope: &Scope,

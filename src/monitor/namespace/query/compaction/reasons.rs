@@ -2,9 +2,9 @@
 
 use super::windows::may_be_fragmented;
 use super::{Bad, Outlook, Scope, Trade, Why, parity_to_keep};
-use crate::monitor::namespace::records::{Stripe, StripeState};
-use crate::types::limits::BLOCK;
-use crate::types::{OpSeq, ServerId, StorageClass, VolumeEntry, Width, scale};
+use crate::namespace::records::{Stripe, StripeState};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{OpSeq, ServerId, StorageClass, VolumeEntry, Width, scale};
 
 /// A stripe shorter than this is never worn, because emptying it alone would free too little.
 const WORN_MIN: u64 = 256 << 10;

@@ -14,9 +14,9 @@ use super::super::super::history::{self, Ages};
 use super::super::super::keys::{self, WINDOW_BYTES};
 use super::super::super::txn::{get, scan};
 use super::{Bad, Extents, Item, Outlook};
-use crate::env::knob;
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Extent, Ino, OpSeq, StripeId, VolumeId, scale};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Extent, Ino, OpSeq, StripeId, VolumeId, scale};
+use okapifs_runtime::knob;
 
 /// A window is worth defragmenting if its extents or its runs are shorter than this on average ...
 const SCATTERED: u64 = 64 << 10;

@@ -9,16 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::{Filling, lies_in};
-use crate::monitor::namespace::fail::Fail;
-use crate::monitor::namespace::inodes::{entry, named};
-use crate::monitor::namespace::keys::{self, Fields, Keyed};
-use crate::monitor::namespace::records::{Entry, Inode};
-use crate::monitor::namespace::snapshot_view::Past;
-use crate::monitor::namespace::txn::{get, parse, scan};
-use crate::monitor::store::{Read, Slice, StoreError};
-use crate::types::{Errno, Ino, OpSeq};
-use crate::wire::queries::SnapshotId;
-use crate::wire::survey::{Cursor, Difference, Name, Node, Row};
+use crate::namespace::fail::Fail;
+use crate::namespace::inodes::{entry, named};
+use crate::namespace::keys::{self, Fields, Keyed};
+use crate::namespace::records::{Entry, Inode};
+use crate::namespace::snapshot_view::Past;
+use crate::namespace::txn::{get, parse, scan};
+use crate::store::{Read, Slice, StoreError};
+use okapifs_protocol::types::{Errno, Ino, OpSeq};
+use okapifs_protocol::wire::queries::SnapshotId;
+use okapifs_protocol::wire::survey::{Cursor, Difference, Name, Node, Row};
 
 /// Looking at an inode in both snapshots costs about as much as scanning this many records.
 const INODE_COST: usize = 8;

@@ -9,16 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::{Filling, LOOK, lies_in};
-use crate::monitor::namespace::fail::Fail;
-use crate::monitor::namespace::keys::{self, Fields, Keyed};
-use crate::monitor::namespace::records::{Dead, Entry, Inode, Piece, Record};
-use crate::monitor::namespace::snapshot_view::Past;
-use crate::monitor::namespace::snapshots::standing;
-use crate::monitor::namespace::txn::{get, scan};
-use crate::monitor::store::{Read, StoreError, prefix_end};
-use crate::types::{FileKind, Ino, OpSeq, VolumeId, limits};
-use crate::wire::queries::SnapshotId;
-use crate::wire::survey::{Cursor, Row, Total};
+use crate::namespace::fail::Fail;
+use crate::namespace::keys::{self, Fields, Keyed};
+use crate::namespace::records::{Dead, Entry, Inode, Piece, Record};
+use crate::namespace::snapshot_view::Past;
+use crate::namespace::snapshots::standing;
+use crate::namespace::txn::{get, scan};
+use crate::store::{Read, StoreError, prefix_end};
+use okapifs_protocol::types::{FileKind, Ino, OpSeq, VolumeId, limits};
+use okapifs_protocol::wire::queries::SnapshotId;
+use okapifs_protocol::wire::survey::{Cursor, Row, Total};
 
 /// Finding the directory of a file costs about as much as scanning this many records.
 const HOME_COST: usize = 8;

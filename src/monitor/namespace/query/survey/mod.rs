@@ -1,4 +1,4 @@
-//! Answers [surveys](crate::wire::survey), one bounded page at a time.
+//! Answers [surveys](okapifs_protocol::wire::survey), one bounded page at a time.
 //!
 //! `changes` compares two snapshots, `sizes` adds up the files of a tree, and `kept` its history.
 
@@ -9,15 +9,15 @@ mod sizes;
 use std::ops::Range;
 
 use super::{encryption, lies_in, snapshots};
-use crate::monitor::namespace::fail::{Fail, answered};
-use crate::monitor::namespace::inodes::{live, named};
-use crate::monitor::namespace::keys::{self, Keyed};
-use crate::monitor::namespace::records::{Dead, Inode, Piece, Volume};
-use crate::monitor::namespace::snapshots::stands;
-use crate::monitor::namespace::txn::{get, scan};
-use crate::monitor::store::{Read, Slice, StoreError};
-use crate::types::{Errno, Ino, OpSeq, VolumeId};
-use crate::wire::survey::{Cursor, PAGE_BYTES_MAX, Page, Row, Step, Survey};
+use crate::namespace::fail::{Fail, answered};
+use crate::namespace::inodes::{live, named};
+use crate::namespace::keys::{self, Keyed};
+use crate::namespace::records::{Dead, Inode, Piece, Volume};
+use crate::namespace::snapshots::stands;
+use crate::namespace::txn::{get, scan};
+use crate::store::{Read, Slice, StoreError};
+use okapifs_protocol::types::{Errno, Ino, OpSeq, VolumeId};
+use okapifs_protocol::wire::survey::{Cursor, PAGE_BYTES_MAX, Page, Row, Step, Survey};
 
 /// Maximum number of records that one page examines.
 const LOOK: usize = 4096;
@@ -34,7 +34,7 @@ struct Filling {
 
 impl Filling {
     fn push(&mut self, row: Row) {
-        self.bytes += crate::wire::encode(&row).len();
+        self.bytes += okapifs_protocol::wire::encode(&row).len();
         self.rows.push(row);
     }
 

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 
 use super::Filling;
-use crate::monitor::namespace::keys;
-use crate::monitor::namespace::records::Inode;
-use crate::monitor::namespace::txn::{get, scan};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{FileKind, Ino};
-use crate::wire::survey::{Name, Row, Total};
+use crate::namespace::keys;
+use crate::namespace::records::Inode;
+use crate::namespace::txn::{get, scan};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{FileKind, Ino};
+use okapifs_protocol::wire::survey::{Name, Row, Total};
 
 /// The most files that are read together. Each may add a row, which must fit the page.
 const CHUNK_FILES: usize = 1024;

@@ -15,11 +15,11 @@ use tokio::time::MissedTickBehavior;
 use self::plan::Step;
 use super::parts::Dealer;
 use super::peers::Peers;
-use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::namespace::query;
-use crate::monitor::raft::{Proof, Raft};
-use crate::monitor::store::StoreError;
-use crate::types::{Levels, MonitorId};
+use crate::namespace::command::{Action, Outcome};
+use crate::namespace::query;
+use crate::raft::{Proof, Raft};
+use crate::store::StoreError;
+use okapifs_protocol::types::{Levels, MonitorId};
 
 /// How often the desired and actual memberships are compared.
 const TICK: Duration = Duration::from_millis(500);

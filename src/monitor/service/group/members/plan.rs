@@ -14,9 +14,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::monitor::namespace::records::MonitorState;
-use crate::monitor::raft::Group;
-use crate::types::MonitorId;
+use crate::namespace::records::MonitorState;
+use crate::raft::Group;
+use okapifs_protocol::types::MonitorId;
 
 const VOTERS_MAX: usize = 5;
 
@@ -120,8 +120,8 @@ mod tests {
     use MonitorState::{Gone, Joining, Leaving, Member, Replaced};
 
     use super::*;
-    use crate::monitor::raft::heartbeats::Heard;
-    use crate::types::DiskRoom;
+    use crate::raft::heartbeats::Heard;
+    use okapifs_protocol::types::DiskRoom;
 
     fn ids(ids: &[u64]) -> BTreeSet<MonitorId> {
         ids.iter().copied().map(MonitorId).collect()
@@ -239,9 +239,9 @@ mod tests {
     /// odd number of eligible voters, and takes no step on which the group could get stuck.
     #[test]
     fn every_wish_is_reached_in_safe_steps() {
-        use crate::env::random::Random;
+        use okapifs_runtime::random::Random;
         for seed in 0..2000 {
-            let random = crate::env::sim::SeededRandom::new(seed);
+            let random = okapifs_runtime::sim::SeededRandom::new(seed);
             let below = |n: u64| random.u64() % n;
             let mut wished: BTreeMap<MonitorId, MonitorState> = wish(&[(1, Member)]);
             for id in 2..=1 + below(6) {

@@ -7,16 +7,16 @@
 
 use std::time::Duration;
 
-use crate::monitor::namespace::query;
-use crate::monitor::namespace::records::Server;
-use crate::monitor::service::leader::state::sessions::GRACE_MIN;
-use crate::monitor::service::leader::{Leadership, State};
-use crate::monitor::service::origin::Origin;
-use crate::types::timing::SHARED_TIMEOUT;
-use crate::types::{ServerId, SessionId};
-use crate::wire::machines::host;
-use crate::wire::metadata::Refusal;
-use crate::wire::servers::Register;
+use crate::namespace::query;
+use crate::namespace::records::Server;
+use crate::service::leader::state::sessions::GRACE_MIN;
+use crate::service::leader::{Leadership, State};
+use crate::service::origin::Origin;
+use okapifs_protocol::types::timing::SHARED_TIMEOUT;
+use okapifs_protocol::types::{ServerId, SessionId};
+use okapifs_protocol::wire::machines::host;
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::servers::Register;
 
 /// The last message of a dead process may arrive this much later than its successor's first.
 const LATE_MESSAGE: Duration = Duration::from_millis(500);

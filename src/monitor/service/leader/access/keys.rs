@@ -2,19 +2,19 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::crypto::Identity;
-use crate::crypto::volume::MasterKey;
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::service::vault::LOCKED;
-use crate::types::{Errno, Ino, KeyId, OpSeq, Sealing, Secret, VolumeId};
-use crate::wire::admin::Request;
-use crate::wire::claims;
-use crate::wire::containers::{self, Change};
-use crate::wire::events::EventKind;
-use crate::wire::keys::Lent;
-use crate::wire::metadata::Refusal;
+use crate::namespace::command::Action;
+use crate::namespace::query;
+use crate::service::leader::Leadership;
+use crate::service::vault::LOCKED;
+use okapifs_protocol::crypto::Identity;
+use okapifs_protocol::crypto::volume::MasterKey;
+use okapifs_protocol::types::{Errno, Ino, KeyId, OpSeq, Sealing, Secret, VolumeId};
+use okapifs_protocol::wire::admin::Request;
+use okapifs_protocol::wire::claims;
+use okapifs_protocol::wire::containers::{self, Change};
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::keys::Lent;
+use okapifs_protocol::wire::metadata::Refusal;
 
 impl Leadership {
     /// Lends a volume's key to a client. Future keys are refused, because a client could otherwise

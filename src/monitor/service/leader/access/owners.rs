@@ -3,7 +3,7 @@
 //! Session IDs are not secret. Without this check, a client with a valid certificate for another
 //! mount could guess the ID of mount A's session, attach to it and act as A. So a caller's identity
 //! is established in one place only, when the connection is opened. The certificate states the
-//! cluster, the role and the name ([`Identity`](crate::crypto::Identity)), and renewal keeps all
+//! cluster, the role and the name ([`Identity`](okapifs_protocol::crypto::Identity)), and renewal keeps all
 //! three. A forwarded call carries the identity of its original caller. Only monitors may forward
 //! calls, and they are trusted.
 //!
@@ -29,11 +29,11 @@
 
 use std::fmt::Display;
 
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::service::origin::Origin;
-use crate::types::ServerId;
-use crate::wire::metadata::Refusal;
+use crate::namespace::query;
+use crate::service::leader::Leadership;
+use crate::service::origin::Origin;
+use okapifs_protocol::types::ServerId;
+use okapifs_protocol::wire::metadata::Refusal;
 
 impl Leadership {
     /// Refuses a caller that is not the `owner`, and logs a rate-limited warning.

@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::monitor::namespace::{query, records};
-use crate::monitor::service::leader::clients::recall::GRANT_SCAN_INTERVAL;
-use crate::monitor::service::leader::state::policy::{
+use crate::namespace::{query, records};
+use crate::service::leader::clients::recall::GRANT_SCAN_INTERVAL;
+use crate::service::leader::state::policy::{
     Restriction, Writers, changes, finishes_with_grant, serves_grant,
 };
-use crate::monitor::service::leader::{Leadership, State};
-use crate::monitor::store::StoreError;
-use crate::types::{ClientPolicy, Errno, Ino, SessionId};
-use crate::wire::metadata::Refusal;
-use crate::wire::mutations::Op;
-use crate::wire::queries::Query;
+use crate::service::leader::{Leadership, State};
+use crate::store::StoreError;
+use okapifs_protocol::types::{ClientPolicy, Errno, Ino, SessionId};
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_protocol::wire::queries::Query;
 
 /// How long a client's mounts may take to save their changes.
 pub(crate) const SAVE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -4,16 +4,16 @@
 //! the member which the state knows. The member keeps its name, its permissions and its shards.
 
 use super::trust::malformed;
-use crate::crypto::{self, Identity, Role};
-use crate::monitor::namespace::query;
-use crate::monitor::namespace::trust::Fact;
-use crate::monitor::service::leader::Leadership;
-use crate::types::{ServerState, TokenHash, TokenRole};
-use crate::wire::events::EventKind;
-use crate::wire::lending;
-use crate::wire::metadata::{Refusal, Response};
-use crate::wire::registry::agent_of_machine;
-use crate::wire::trust::{Enrolled, MemberKind, Readmit, TokenRefusal};
+use crate::namespace::query;
+use crate::namespace::trust::Fact;
+use crate::service::leader::Leadership;
+use okapifs_protocol::crypto::{self, Identity, Role};
+use okapifs_protocol::types::{ServerState, TokenHash, TokenRole};
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::lending;
+use okapifs_protocol::wire::metadata::{Refusal, Response};
+use okapifs_protocol::wire::registry::agent_of_machine;
+use okapifs_protocol::wire::trust::{Enrolled, MemberKind, Readmit, TokenRefusal};
 
 pub(super) fn role_of(kind: MemberKind) -> Role {
     match kind {

@@ -8,13 +8,13 @@
 
 use std::ops::RangeInclusive;
 
-use crate::crypto::Identity;
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::Leadership;
-use crate::types::{
+use crate::namespace::query;
+use crate::service::leader::Leadership;
+use okapifs_protocol::crypto::Identity;
+use okapifs_protocol::types::{
     Operation, SessionId, SignedTicket, StripeId, TICKET_LIFE, TICKETS_MAX, Ticket, Timestamp,
 };
-use crate::wire::metadata::Refusal;
+use okapifs_protocol::wire::metadata::Refusal;
 
 /// A ticket's operation and range of stripes, without the server for which it is valid.
 type Right = (Operation, StripeId, StripeId);

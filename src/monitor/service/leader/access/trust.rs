@@ -12,19 +12,19 @@
 use std::sync::Arc;
 
 use super::readmission::role_of;
-use crate::crypto::{self, Authority, AuthorityError, Identity, Role};
-use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::namespace::records::Token;
-use crate::monitor::namespace::trust::{Fact, MemberKey, TrustAction, TrustOutcome, certificates};
-use crate::monitor::namespace::{containers, query};
-use crate::monitor::service::leader::Leadership;
-use crate::types::{ClientPolicy, IdRange, Ino, TokenGrant, TokenHash, TokenRole};
-use crate::wire::admin;
-use crate::wire::claims;
-use crate::wire::events::EventKind;
-use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::registry::machine_of_agent;
-use crate::wire::trust::{
+use crate::namespace::command::{Action, Outcome};
+use crate::namespace::records::Token;
+use crate::namespace::trust::{Fact, MemberKey, TrustAction, TrustOutcome, certificates};
+use crate::namespace::{containers, query};
+use crate::service::leader::Leadership;
+use okapifs_protocol::crypto::{self, Authority, AuthorityError, Identity, Role};
+use okapifs_protocol::types::{ClientPolicy, IdRange, Ino, TokenGrant, TokenHash, TokenRole};
+use okapifs_protocol::wire::admin;
+use okapifs_protocol::wire::claims;
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
+use okapifs_protocol::wire::registry::machine_of_agent;
+use okapifs_protocol::wire::trust::{
     self, ClientEntry, Enroll, Enrolled, Enrolling, FOREVER_S, Join, Joined, MemberKind, NEVER_S,
     Terms, TokenEntry,
 };

@@ -1,4 +1,4 @@
-//! Serves [`okapifs who` and `okapifs top --all`](crate::wire::activity).
+//! Serves [`okapifs who` and `okapifs top --all`](okapifs_protocol::wire::activity).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,18 +7,18 @@ use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::env::random::{Random, SystemRandom};
-use crate::monitor::namespace::query::{self, activity};
-use crate::monitor::service::group::restart::call_agent;
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::service::origin::Origin;
-use crate::types::{LockRequest, SessionId};
-use crate::wire::activity::{
+use crate::namespace::query::{self, activity};
+use crate::service::group::restart::call_agent;
+use crate::service::leader::Leadership;
+use crate::service::origin::Origin;
+use okapifs_protocol::types::{LockRequest, SessionId};
+use okapifs_protocol::wire::activity::{
     Grouping, Inquiry, Mount, Process, ProcessState, REPORT_BYTES_MAX, Report, Request, Response,
     Scope, Use, UseKind, WhoPage,
 };
-use crate::wire::metadata::{Notice, Refusal};
-use crate::wire::{agent, encode};
+use okapifs_protocol::wire::metadata::{Notice, Refusal};
+use okapifs_protocol::wire::{agent, encode};
+use okapifs_runtime::random::{Random, SystemRandom};
 
 /// A mount that has not answered after this time is shown as silent. It is not penalized.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use crate::env::sometimes;
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::records::HoldRecord;
-use crate::monitor::namespace::{claim_snapshots, claims, containers, holds};
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::service::leader::access::policy::SAVE_TIMEOUT;
-use crate::monitor::service::leader::state::policy::Writers;
-use crate::types::{Ino, SessionId, VolumeId};
-use crate::wire::claims::{Change, Request, Response};
-use crate::wire::metadata::Refusal;
+use crate::namespace::command::Action;
+use crate::namespace::records::HoldRecord;
+use crate::namespace::{claim_snapshots, claims, containers, holds};
+use crate::service::leader::Leadership;
+use crate::service::leader::access::policy::SAVE_TIMEOUT;
+use crate::service::leader::state::policy::Writers;
+use okapifs_protocol::types::{Ino, SessionId, VolumeId};
+use okapifs_protocol::wire::claims::{Change, Request, Response};
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_runtime::sometimes;
 
 impl Leadership {
     pub(super) async fn serve_claims(

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::{claims, containers};
-use crate::monitor::service::leader::Leadership;
-use crate::types::VolumeId;
-use crate::wire::admin::Response;
-use crate::wire::containers::{Change, Request};
-use crate::wire::metadata::Refusal;
+use crate::namespace::command::Action;
+use crate::namespace::{claims, containers};
+use crate::service::leader::Leadership;
+use okapifs_protocol::types::VolumeId;
+use okapifs_protocol::wire::admin::Response;
+use okapifs_protocol::wire::containers::{Change, Request};
+use okapifs_protocol::wire::metadata::Refusal;
 
 impl Leadership {
     pub(super) async fn serve_containers(

@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::losses::Doubts;
-use crate::monitor::counted::View;
-use crate::monitor::namespace::query::{self, Exposure, Figures, Outage, StripeWalk};
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::service::leader::state::walks::{Answer, STATUS_PATIENCE, Waiter, Walk};
-use crate::monitor::store::StoreError;
-use crate::types::ServerId;
-use crate::wire::admin::{Losses, STILL_COUNTING};
-use crate::wire::metadata::Refusal;
+use crate::counted::View;
+use crate::namespace::query::{self, Exposure, Figures, Outage, StripeWalk};
+use crate::service::leader::Leadership;
+use crate::service::leader::state::walks::{Answer, STATUS_PATIENCE, Waiter, Walk};
+use crate::store::StoreError;
+use okapifs_protocol::types::ServerId;
+use okapifs_protocol::wire::admin::{Losses, STILL_COUNTING};
+use okapifs_protocol::wire::metadata::Refusal;
 
 /// How long a request waits for exact figures. Commands allow 30 s for an answer.
 pub(super) const REQUEST_PATIENCE: Duration = Duration::from_secs(20);

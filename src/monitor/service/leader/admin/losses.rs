@@ -13,17 +13,17 @@ use std::time::Duration;
 
 use super::exposure::REQUEST_PATIENCE;
 use super::health;
-use crate::crypto::Role;
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query::{self, Outage};
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::service::leader::state::servers::Servers;
-use crate::monitor::service::leader::state::walks::STATUS_PATIENCE;
-use crate::monitor::service::origin::OriginId;
-use crate::types::{ServerChanges, ServerDuty, ServerId, StorageClass, VolumeId};
-use crate::wire::admin::{Losses, Outlook, VolumeOutlook};
-use crate::wire::lending;
-use crate::wire::metadata::Refusal;
+use crate::namespace::command::Action;
+use crate::namespace::query::{self, Outage};
+use crate::service::leader::Leadership;
+use crate::service::leader::state::servers::Servers;
+use crate::service::leader::state::walks::STATUS_PATIENCE;
+use crate::service::origin::OriginId;
+use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::{ServerChanges, ServerDuty, ServerId, StorageClass, VolumeId};
+use okapifs_protocol::wire::admin::{Losses, Outlook, VolumeOutlook};
+use okapifs_protocol::wire::lending;
+use okapifs_protocol::wire::metadata::Refusal;
 
 /// How long to wait for servers that have not yet listed their shards.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,14 +3,16 @@
 //! A machine that makes backups should not need the right to administer the cluster. So any client
 //! may take temporary snapshots of the directories that it can read, and record its own mirrors.
 
-use crate::crypto::Identity;
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::Leadership;
-use crate::wire::admin::Response;
-use crate::wire::metadata::Refusal;
-use crate::wire::mirrors::{Mirror, OF_ANOTHER_MACHINE, Request, TEMPORARY, TOO_MANY_SNAPSHOTS};
-use crate::wire::queries::Query;
+use crate::namespace::command::Action;
+use crate::namespace::query;
+use crate::service::leader::Leadership;
+use okapifs_protocol::crypto::Identity;
+use okapifs_protocol::wire::admin::Response;
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::mirrors::{
+    Mirror, OF_ANOTHER_MACHINE, Request, TEMPORARY, TOO_MANY_SNAPSHOTS,
+};
+use okapifs_protocol::wire::queries::Query;
 
 /// The shares of the cluster's limits that clients without the right to administer may use. They
 /// can then never block an administrator's backups.

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::crypto::volume::MasterKey;
-use crate::env::system::panics;
-use crate::env::task;
-use crate::monitor::namespace::check::{self, Checked};
-use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::service::origin::Origin;
-use crate::monitor::store::{Read, Store, StoreError};
-use crate::types::{Ino, Limit, ServerId, VolumeId};
-use crate::wire::admin::{Request, Response};
-use crate::wire::metadata::Refusal;
-use crate::wire::{claims, containers, holders, mirrors};
+use crate::namespace::check::{self, Checked};
+use crate::namespace::command::{Action, Outcome};
+use crate::namespace::query;
+use crate::service::leader::Leadership;
+use crate::service::origin::Origin;
+use crate::store::{Read, Store, StoreError};
+use okapifs_protocol::crypto::volume::MasterKey;
+use okapifs_protocol::types::{Ino, Limit, ServerId, VolumeId};
+use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::{claims, containers, holders, mirrors};
+use okapifs_runtime::system::panics;
+use okapifs_runtime::task;
 
 /// The maximum number of records that one step of a check examines.
 const CHECK_RECORDS: u64 = 5_000;

@@ -6,20 +6,22 @@ use std::time::Duration;
 
 use super::health::{self, Snapshot};
 use super::losses::{Doubts, not_counted_on};
-use crate::crypto::{Identity, Role};
-use crate::monitor::counted::View;
-use crate::monitor::namespace::query;
-use crate::monitor::namespace::records::{self, MonitorState};
-use crate::monitor::namespace::subtrees;
-use crate::monitor::raft;
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::service::leader::state::walks::STATUS_PATIENCE;
-use crate::types::{DiskRoom, MonitorId, MonitorRole, Program, ServerId, ServerState, VolumeEntry};
-use crate::wire::admin::{
+use crate::counted::View;
+use crate::namespace::query;
+use crate::namespace::records::{self, MonitorState};
+use crate::namespace::subtrees;
+use crate::raft;
+use crate::service::leader::Leadership;
+use crate::service::leader::state::walks::STATUS_PATIENCE;
+use okapifs_protocol::crypto::{Identity, Role};
+use okapifs_protocol::types::{
+    DiskRoom, MonitorId, MonitorRole, Program, ServerId, ServerState, VolumeEntry,
+};
+use okapifs_protocol::wire::admin::{
     ClientStatus, MonitorStatus, Overview, RiseStatus, ServerStatus, Status, StatusWidth,
 };
-use crate::wire::metadata::Refusal;
-use crate::wire::servers::Usage;
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::servers::Usage;
 
 /// A monitor that has not answered the leader for this long is suspect.
 const MONITOR_SUSPECT: Duration = Duration::from_secs(1);

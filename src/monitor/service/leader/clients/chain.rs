@@ -14,13 +14,13 @@ use futures::FutureExt;
 use super::mutate::Settled;
 use super::recall::Fence;
 use super::turn::Turn;
-use crate::env::{sometimes, task};
-use crate::monitor::namespace::command::{Action, Outcome, Proposal};
-use crate::monitor::namespace::grants;
-use crate::monitor::service::leader::Leadership;
-use crate::types::{Errno, SessionId};
-use crate::wire::metadata::{CHAIN_MAX, Refusal, Response};
-use crate::wire::mutations::{Mutation, Op};
+use crate::namespace::command::{Action, Outcome, Proposal};
+use crate::namespace::grants;
+use crate::service::leader::Leadership;
+use okapifs_protocol::types::{Errno, SessionId};
+use okapifs_protocol::wire::metadata::{CHAIN_MAX, Refusal, Response};
+use okapifs_protocol::wire::mutations::{Mutation, Op};
+use okapifs_runtime::{sometimes, task};
 
 impl Leadership {
     pub(crate) async fn chain(

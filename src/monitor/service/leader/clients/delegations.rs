@@ -9,12 +9,12 @@
 //! lease first, and then checks for a delegation ([`query`](super::query)). So if the two race, one
 //! of them sees the other.
 
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::Leadership;
-use crate::types::{Errno, FileKind, Ino, SessionId, VolumeId};
-use crate::wire::metadata::Refusal;
-use crate::wire::mutations::Op;
-use crate::wire::queries::{Answer, Query};
+use crate::namespace::query;
+use crate::service::leader::Leadership;
+use okapifs_protocol::types::{Errno, FileKind, Ino, SessionId, VolumeId};
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_protocol::wire::queries::{Answer, Query};
 
 impl Leadership {
     /// Returns `Busy` if the operation asks for a delegation of a directory that other sessions

@@ -1,12 +1,12 @@
-//! Serves the [change feed](crate::wire::feed).
+//! Serves the [change feed](okapifs_protocol::wire::feed).
 
-use crate::env::random::{Random, SystemRandom};
-use crate::monitor::feed::{Recording, Watched};
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::Leadership;
-use crate::types::{Errno, Ino, SessionId};
-use crate::wire::feed::{Cursor, Page};
-use crate::wire::metadata::Refusal;
+use crate::feed::{Recording, Watched};
+use crate::namespace::query;
+use crate::service::leader::Leadership;
+use okapifs_protocol::types::{Errno, Ino, SessionId};
+use okapifs_protocol::wire::feed::{Cursor, Page};
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_runtime::random::{Random, SystemRandom};
 
 impl Leadership {
     pub(super) async fn changes(

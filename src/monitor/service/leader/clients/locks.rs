@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::monitor::namespace::locks;
-use crate::monitor::service::leader::state::lock_queues::Owner;
-use crate::monitor::service::leader::state::sessions::Wanted;
-use crate::monitor::service::leader::{Leadership, State};
-use crate::monitor::store::StoreError;
-use crate::types::{Errno, Ino, LockRequest, SessionId};
-use crate::wire::encode;
-use crate::wire::locks::{Awaited, Forgotten, LockWait, SetLock, WAITS_MAX};
-use crate::wire::metadata::{Notice, Refusal, Response};
-use crate::wire::mutations::Op;
+use crate::namespace::locks;
+use crate::service::leader::state::lock_queues::Owner;
+use crate::service::leader::state::sessions::Wanted;
+use crate::service::leader::{Leadership, State};
+use crate::store::StoreError;
+use okapifs_protocol::types::{Errno, Ino, LockRequest, SessionId};
+use okapifs_protocol::wire::encode;
+use okapifs_protocol::wire::locks::{Awaited, Forgotten, LockWait, SetLock, WAITS_MAX};
+use okapifs_protocol::wire::metadata::{Notice, Refusal, Response};
+use okapifs_protocol::wire::mutations::Op;
 
 /// How long clients may take to check their locks. A client that cannot hear from its kernel in
 /// that time keeps them.

@@ -15,8 +15,8 @@
 
 use std::collections::HashSet;
 
-use crate::monitor::namespace::grants;
-use crate::wire::mutations::Mutation;
+use crate::namespace::grants;
+use okapifs_protocol::wire::mutations::Mutation;
 
 /// Returns the changes in the order in which to start them, each with its index in the request.
 pub(crate) fn of_work(mutations: Vec<Mutation>) -> Vec<(usize, Mutation)> {
@@ -38,8 +38,8 @@ pub(crate) fn of_work(mutations: Vec<Mutation>) -> Vec<(usize, Mutation)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Ino, Slot, SlotSeq};
-    use crate::wire::mutations::Op;
+    use okapifs_protocol::types::{Ino, Slot, SlotSeq};
+    use okapifs_protocol::wire::mutations::Op;
 
     fn order(ops: Vec<Op>) -> Vec<usize> {
         let mutation = |op| Mutation { slot: Slot(0), seq: SlotSeq(1), op };

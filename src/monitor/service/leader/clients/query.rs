@@ -10,13 +10,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::turn::Turn;
-use crate::monitor::namespace::{grants, query};
-use crate::monitor::service::leader::{Leadership, State};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{Errno, FileKind, Ino, LeaseStamp, SessionId};
-use crate::wire::leases::{Aftermath, Leased, names_told_by, told_of};
-use crate::wire::metadata::{Refusal, Response};
-use crate::wire::queries::{Answer, Query, Space};
+use crate::namespace::{grants, query};
+use crate::service::leader::{Leadership, State};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{Errno, FileKind, Ino, LeaseStamp, SessionId};
+use okapifs_protocol::wire::leases::{Aftermath, Leased, names_told_by, told_of};
+use okapifs_protocol::wire::metadata::{Refusal, Response};
+use okapifs_protocol::wire::queries::{Answer, Query, Space};
 
 /// Bytes that the maps and listings in one response may take together.
 const ANSWERS_BYTES: usize = 1 << 20;

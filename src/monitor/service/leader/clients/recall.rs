@@ -2,7 +2,7 @@
 //!
 //! A change has three preconditions. No other session may hold an exclusive grant on an inode that
 //! it touches. No other session may have a lease on an inode that it modifies
-//! ([`leases`](crate::monitor::leases)). And if an inode loses a name, the leader must know which
+//! ([`leases`](crate::leases)). And if an inode loses a name, the leader must know which
 //! sessions have it open. A [`Fence`] proves that all three hold, and keeps them true while it
 //! exists:
 //!
@@ -33,20 +33,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::env::sometimes;
 use futures::future::{try_join, try_join_all};
+use okapifs_runtime::sometimes;
 
 use super::turn::Turn;
-use crate::monitor::namespace::command::Removal;
-use crate::monitor::namespace::{grants, locks, query};
-use crate::monitor::service::leader::state::sessions::Wanted;
-use crate::monitor::service::leader::{Leadership, State};
-use crate::monitor::store::StoreError;
-use crate::types::{FileKind, Ino, SessionId, VolumeId};
-use crate::wire::encode;
-use crate::wire::locks::SetLock;
-use crate::wire::metadata::{Notice, Refusal};
-use crate::wire::mutations::Op;
+use crate::namespace::command::Removal;
+use crate::namespace::{grants, locks, query};
+use crate::service::leader::state::sessions::Wanted;
+use crate::service::leader::{Leadership, State};
+use crate::store::StoreError;
+use okapifs_protocol::types::{FileKind, Ino, SessionId, VolumeId};
+use okapifs_protocol::wire::encode;
+use okapifs_protocol::wire::locks::SetLock;
+use okapifs_protocol::wire::metadata::{Notice, Refusal};
+use okapifs_protocol::wire::mutations::Op;
 
 /// An ID that no session has, so that every holder counts as another session.
 const NOBODY: SessionId = SessionId(0);

@@ -6,25 +6,25 @@ use std::time::Duration;
 use futures::FutureExt;
 
 use super::recall::Fence;
-use crate::env::{sometimes, task};
-use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::namespace::{query, records};
-use crate::monitor::raft::Proof;
-use crate::monitor::service::leader::state::credits::Room;
-use crate::monitor::service::leader::state::evicted;
-use crate::monitor::service::leader::state::sessions::{Renewal, Wanted};
-use crate::monitor::service::leader::{Leadership, State};
-use crate::monitor::service::origin::Origin;
-use crate::monitor::store::StoreError;
-use crate::types::limits::NAME_MAX;
-use crate::types::timing::GRANT_TERM;
-use crate::types::{Ino, LeaseStamp, SessionId, Slot, SlotSeq, VolumeId};
-use crate::wire::claims::Hold;
-use crate::wire::leases::GiveBack;
-use crate::wire::metadata::{
+use crate::namespace::command::{Action, Outcome};
+use crate::namespace::{query, records};
+use crate::raft::Proof;
+use crate::service::leader::state::credits::Room;
+use crate::service::leader::state::evicted;
+use crate::service::leader::state::sessions::{Renewal, Wanted};
+use crate::service::leader::{Leadership, State};
+use crate::service::origin::Origin;
+use crate::store::StoreError;
+use okapifs_protocol::types::limits::NAME_MAX;
+use okapifs_protocol::types::timing::GRANT_TERM;
+use okapifs_protocol::types::{Ino, LeaseStamp, SessionId, Slot, SlotSeq, VolumeId};
+use okapifs_protocol::wire::claims::Hold;
+use okapifs_protocol::wire::leases::GiveBack;
+use okapifs_protocol::wire::metadata::{
     Attach, ClientInfo, PINS_MAX, Refusal, Renew, Renewed, Response, SessionEntry, SessionOpened,
     TakeOver,
 };
+use okapifs_runtime::{sometimes, task};
 
 /// The maximum length in bytes of a path or name in a client's description of itself.
 const CLIENT_TEXT_MAX: usize = 8 << 10;

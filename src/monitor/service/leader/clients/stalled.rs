@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 
-use crate::monitor::namespace::{grants, query};
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::service::leader::state::sessions::NOTICE_INTERVAL;
-use crate::types::{FileKind, Ino, OpSeq, SessionId, VolumeId};
-use crate::wire::encode;
-use crate::wire::metadata::{Notice, Refusal};
+use crate::namespace::{grants, query};
+use crate::service::leader::Leadership;
+use crate::service::leader::state::sessions::NOTICE_INTERVAL;
+use okapifs_protocol::types::{FileKind, Ino, OpSeq, SessionId, VolumeId};
+use okapifs_protocol::wire::encode;
+use okapifs_protocol::wire::metadata::{Notice, Refusal};
 
 /// A mount is stalled once it has committed nothing to a volume for this long. A dead mount is
 /// evicted sooner, and the command's request times out later.

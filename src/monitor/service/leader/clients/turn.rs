@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::env::task;
-use crate::monitor::namespace::grants;
-use crate::monitor::service::leader::state::grant_queues::Place;
-use crate::monitor::service::leader::{Leadership, State};
-use crate::types::{Ino, SessionId};
-use crate::wire::metadata::Refusal;
-use crate::wire::mutations::Op;
+use crate::namespace::grants;
+use crate::service::leader::state::grant_queues::Place;
+use crate::service::leader::{Leadership, State};
+use okapifs_protocol::types::{Ino, SessionId};
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_runtime::task;
 
 /// How long writers still wait after a reader has been answered.
 const READER_TIME: Duration = Duration::from_millis(5);

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::types::MonitorId;
-use crate::wire::registry::Place;
+use okapifs_protocol::types::MonitorId;
+use okapifs_protocol::wire::registry::Place;
 
 /// An agent has missed a heartbeat after this time.
 const LATE: Duration = Duration::from_secs(7);

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::types::{OpSeq, ServerId};
+use okapifs_protocol::types::{OpSeq, ServerId};
 
 /// The minimum number of backups, if there are enough failure domains.
 pub(crate) const COPIES_MIN: usize = 3;
@@ -185,7 +185,7 @@ impl Backups {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::at;
+    use okapifs_runtime::fixtures::at;
 
     const COPIES: usize = 2;
 

@@ -21,13 +21,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::rewrites::Rewrites;
-use crate::env::knob;
-use crate::monitor::namespace::query::{
-    Budget, ChangedStripes, Costs, Item, Looked, Outlook, Scope,
-};
-use crate::monitor::service::origin::OriginId;
-use crate::types::limits::STRIPE_BYTES_MAX;
-use crate::types::{OpSeq, StorageClass, StripeId, VolumeEntry, VolumeId, Width};
+use crate::namespace::query::{Budget, ChangedStripes, Costs, Item, Looked, Outlook, Scope};
+use crate::service::origin::OriginId;
+use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
+use okapifs_protocol::types::{OpSeq, StorageClass, StripeId, VolumeEntry, VolumeId, Width};
+use okapifs_runtime::knob;
 
 /// How long a janitor may be at work on a portion before another is asked.
 const JANITOR_TIMEOUT: Duration = Duration::from_secs(60);
@@ -299,9 +297,9 @@ pub(crate) fn widths(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::at;
-    use crate::types::VolumePolicy;
-    use crate::wire::compaction::Portion;
+    use okapifs_protocol::types::VolumePolicy;
+    use okapifs_protocol::wire::compaction::Portion;
+    use okapifs_runtime::fixtures::at;
 
     const ONE: OriginId = OriginId::Direct(1);
     const TWO: OriginId = OriginId::Direct(2);

@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use crate::types::Ino;
+use okapifs_protocol::types::Ino;
 
 /// A recall is remembered for at least this long.
 const REMEMBERED: Duration = Duration::from_secs(60);

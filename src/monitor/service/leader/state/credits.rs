@@ -8,10 +8,10 @@
 use std::time::Duration;
 
 use super::State;
-use crate::monitor::namespace::query::Fullness;
-use crate::monitor::service::origin::Origin;
-use crate::types::VolumeId;
-use crate::wire::metadata::Credit;
+use crate::namespace::query::Fullness;
+use crate::service::origin::Origin;
+use okapifs_protocol::types::VolumeId;
+use okapifs_protocol::wire::metadata::Credit;
 
 /// The free raw bytes divided by this are reserved for pages that were dirtied through mmap.
 const RESERVE_PART: u64 = 32;

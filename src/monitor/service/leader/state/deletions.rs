@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::types::{OpSeq, ServerId, scale};
+use okapifs_protocol::types::{OpSeq, ServerId, scale};
 
 /// The longest time between two releases, while orders are waiting.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(60);
@@ -93,7 +93,7 @@ impl Deletions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::at;
+    use okapifs_runtime::fixtures::at;
 
     /// Returns the seconds with a release, if one order comes in each second that `has_order`.
     fn releases(seconds: u64, has_order: impl Fn(u64) -> bool) -> Vec<u64> {

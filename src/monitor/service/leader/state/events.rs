@@ -11,9 +11,9 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use crate::types::ServerState;
-use crate::wire::admin::listed;
-use crate::wire::events::{Event, EventKind};
+use okapifs_protocol::types::ServerState;
+use okapifs_protocol::wire::admin::listed;
+use okapifs_protocol::wire::events::{Event, EventKind};
 
 /// The maximum number of events written per second. Each is a command to all monitors.
 const EVENTS_PER_TICK: usize = 3;

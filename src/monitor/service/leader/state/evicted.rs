@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use crate::monitor::namespace::records::{Evicted, Session};
-use crate::types::timing::REPLIES_KEPT;
-use crate::types::{Levels, SessionId, Timestamp};
+use crate::namespace::records::{Evicted, Session};
+use okapifs_protocol::types::timing::REPLIES_KEPT;
+use okapifs_protocol::types::{Levels, SessionId, Timestamp};
 
 const KEPT_FOR_MOUNTS: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// Most evicted mounts have died and never ask, so only this many are kept for that long.
@@ -49,8 +49,8 @@ pub(crate) fn replaces(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Program;
-    use crate::wire::metadata::ClientInfo;
+    use okapifs_protocol::types::Program;
+    use okapifs_protocol::wire::metadata::ClientInfo;
 
     const DAY: i64 = 24 * 60 * 60;
 

@@ -13,7 +13,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use crate::types::{Ino, SessionId};
+use okapifs_protocol::types::{Ino, SessionId};
 
 /// How long later requests may overtake the first.
 const WAIT_MAX: Duration = Duration::from_millis(500);

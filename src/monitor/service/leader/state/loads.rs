@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::types::{Ino, SessionId};
-use crate::wire::activity::{Grouping, Load, LoadReport, LoadRow, ProgramLoad, Source};
+use okapifs_protocol::types::{Ino, SessionId};
+use okapifs_protocol::wire::activity::{Grouping, Load, LoadReport, LoadRow, ProgramLoad, Source};
 
 /// How long a report counts.
 const LIFETIME: Duration = Duration::from_secs(3);
@@ -116,7 +116,7 @@ impl Loads {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::activity::Program;
+    use okapifs_protocol::wire::activity::Program;
 
     #[test]
     fn every_grouping_has_the_whole_load_of_a_hundred_mounts_until_it_expires() {

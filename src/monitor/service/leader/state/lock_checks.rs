@@ -15,7 +15,7 @@
 
 use std::collections::HashMap;
 
-use crate::types::{Ino, SessionId};
+use okapifs_protocol::types::{Ino, SessionId};
 
 /// The checks in progress, each with its file and the sessions that have not answered yet.
 #[derive(Default, Debug)]

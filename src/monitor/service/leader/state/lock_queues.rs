@@ -25,8 +25,8 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use crate::types::{Ino, LockKind, LockOwner, LockRequest, SessionId};
-use crate::wire::locks::LockWait;
+use okapifs_protocol::types::{Ino, LockKind, LockOwner, LockRequest, SessionId};
+use okapifs_protocol::wire::locks::LockWait;
 
 /// How long a woken waiter may take until it tries.
 pub(crate) const WOKEN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -228,8 +228,8 @@ fn is_promised(promised: &[(Owner, LockRequest)], owner: Owner, request: &LockRe
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::ms;
-    use crate::types::{LockMode, LockRange};
+    use okapifs_protocol::types::{LockMode, LockRange};
+    use okapifs_runtime::fixtures::ms;
 
     const FILE: Ino = Ino(7);
     const OTHER: Ino = Ino(8);

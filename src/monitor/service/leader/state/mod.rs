@@ -49,11 +49,11 @@ use self::sessions::Sessions;
 use self::snapshot_reads::SnapshotReads;
 use self::standby::Replacements;
 use self::walks::Walks;
-use crate::monitor::leases::Leases;
-use crate::monitor::namespace::query;
-use crate::monitor::service::origin::{Origin, OriginId};
-use crate::monitor::store::{Store, StoreError};
-use crate::types::{Epoch, ServerId, SessionId, TicketKey};
+use crate::leases::Leases;
+use crate::namespace::query;
+use crate::service::origin::{Origin, OriginId};
+use crate::store::{Store, StoreError};
+use okapifs_protocol::types::{Epoch, ServerId, SessionId, TicketKey};
 
 pub(crate) struct State {
     pub(crate) sessions: Sessions,

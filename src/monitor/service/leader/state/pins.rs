@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use crate::types::{Ino, SessionId};
+use okapifs_protocol::types::{Ino, SessionId};
 
 /// A close is remembered for this long, or up to twice as long. A call on an abandoned connection
 /// arrives within moments of the call that replaces it.

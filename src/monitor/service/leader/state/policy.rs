@@ -11,13 +11,13 @@
 //! A client finds its subtree by looking up names from the root. In each directory on that path it
 //! may look up only the next name on the path.
 
-use crate::monitor::namespace::subtrees::Subtree;
-use crate::monitor::namespace::{grants, query};
-use crate::monitor::store::{Read, StoreError};
-use crate::types::{ClientPolicy, Errno, Ino, LockMode, SessionId};
-use crate::wire::deferred_ops::DeferredOp;
-use crate::wire::mutations::Op;
-use crate::wire::queries::{Query, SnapshotId};
+use crate::namespace::subtrees::Subtree;
+use crate::namespace::{grants, query};
+use crate::store::{Read, StoreError};
+use okapifs_protocol::types::{ClientPolicy, Errno, Ino, LockMode, SessionId};
+use okapifs_protocol::wire::deferred_ops::DeferredOp;
+use okapifs_protocol::wire::mutations::Op;
+use okapifs_protocol::wire::queries::{Query, SnapshotId};
 
 /// The limits that a client's policy puts on its sessions.
 #[derive(Clone, PartialEq, Eq, Debug)]

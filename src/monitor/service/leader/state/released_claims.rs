@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::types::VolumeId;
+use okapifs_protocol::types::VolumeId;
 
 /// How long an attempt counts. The driver stops trying if the volume is given to a new claim.
 const LIFETIME: Duration = Duration::from_mins(5);
@@ -29,7 +29,7 @@ impl ReleasedClaims {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Ino;
+    use okapifs_protocol::types::Ino;
 
     #[test]
     fn a_volume_is_forgotten_when_the_attempts_end() {

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::monitor::namespace::query::{Costs, Trade};
-use crate::types::limits::BLOCK;
-use crate::types::timing::HEARTBEAT_INTERVAL;
-use crate::types::{ServerId, StripeRecord, VolumeId};
+use crate::namespace::query::{Costs, Trade};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::timing::HEARTBEAT_INTERVAL;
+use okapifs_protocol::types::{ServerId, StripeRecord, VolumeId};
 
 /// Writers wait this long for a search to find work, and for each next stripe.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -104,8 +104,8 @@ impl Rewrites {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::at;
-    use crate::types::{Codec, ShardHash, ShardPlace, StripeId, Width};
+    use okapifs_protocol::types::{Codec, ShardHash, ShardPlace, StripeId, Width};
+    use okapifs_runtime::fixtures::at;
 
     const ROOT: VolumeId = VolumeId::ROOT;
 

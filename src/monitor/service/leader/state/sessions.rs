@@ -10,7 +10,7 @@
 //! release something that others are waiting for, it is no longer extended, until it shows progress
 //! or times out. (Evicting it at once would let it serve stale data for the rest of its term.)
 //!
-//! Shared leases end much earlier ([`wire::leases`](crate::wire::leases)). If a change is still
+//! Shared leases end much earlier ([`wire::leases`](okapifs_protocol::wire::leases)). If a change is still
 //! waiting for one [`SHARED_TIMEOUT`] after the session's last extension, the session is
 //! **detached**. It loses all its shared leases and its calls are refused until it attaches again,
 //! but it keeps its grants and locks. It may have opened files under those leases, so meanwhile it
@@ -36,8 +36,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::types::timing::{POSTPONEMENT_MAX, RECALL_TIMEOUT, SESSION_TIMEOUT, SHARED_TIMEOUT};
-use crate::types::{Ino, LeaseStamp, SessionId, VolumeId};
+use okapifs_protocol::types::timing::{
+    POSTPONEMENT_MAX, RECALL_TIMEOUT, SESSION_TIMEOUT, SHARED_TIMEOUT,
+};
+use okapifs_protocol::types::{Ino, LeaseStamp, SessionId, VolumeId};
 
 /// A new leader gives live mounts at least this long to attach, even if all leases have lapsed.
 pub(crate) const GRACE_MIN: Duration = Duration::from_secs(1);
@@ -419,8 +421,8 @@ impl Live {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::at;
-    use crate::types::timing::GRANT_TERM;
+    use okapifs_protocol::types::timing::GRANT_TERM;
+    use okapifs_runtime::fixtures::at;
 
     const ONE: SessionId = SessionId(1);
     const TWO: SessionId = SessionId(2);

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::wire::queries::{OPEN_SNAPSHOT_INTERVAL, Query, SnapshotId};
+use okapifs_protocol::wire::queries::{OPEN_SNAPSHOT_INTERVAL, Query, SnapshotId};
 
 /// A snapshot is kept for this long after a read, because a restore may search other snapshots
 /// before it returns to this one.
@@ -47,7 +47,7 @@ impl SnapshotReads {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Ino, OpSeq, VolumeId};
+    use okapifs_protocol::types::{Ino, OpSeq, VolumeId};
 
     #[test]
     fn reading_a_snapshots_data_keeps_it_but_reading_attributes_does_not() {

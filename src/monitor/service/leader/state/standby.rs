@@ -6,7 +6,7 @@
 //! over the lost monitor's vote. Otherwise the leader looks for a **standby** node, which has no
 //! monitor. Agents say in their heartbeats whether their node is willing to run one, and the leader
 //! sends the order to one agent in the reply to its next heartbeat. That agent generates a key,
-//! requests the certificate ([`Enroll`](crate::wire::trust)) and starts the monitor, which joins
+//! requests the certificate ([`Enroll`](okapifs_protocol::wire::trust)) and starts the monitor, which joins
 //! with a new name and ID. Issuing the certificate marks the lost monitor for removal as soon as
 //! another can take its place, and the group does the rest (`members`).
 //!
@@ -20,8 +20,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::monitor::namespace::records::MonitorState;
-use crate::types::MonitorId;
+use crate::namespace::records::MonitorState;
+use okapifs_protocol::types::MonitorId;
 
 /// A gap this long between two ticks means that this monitor was stalled, so the others' silence
 /// does not count.
@@ -170,7 +170,7 @@ mod tests {
     use MonitorState::{Gone, Joining, Member, Replaced};
 
     use super::*;
-    use crate::env::fixtures::at;
+    use okapifs_runtime::fixtures::at;
 
     const AFTER: Duration = Duration::from_secs(600);
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::monitor::namespace::command::Action;
-use crate::types::{OpSeq, VolumeId};
+use crate::namespace::command::Action;
+use okapifs_protocol::types::{OpSeq, VolumeId};
 
 /// How often elapsed time is reported. When a leader dies, up to this much goes uncounted.
 const REPORT_INTERVAL: Duration = Duration::from_secs(300);

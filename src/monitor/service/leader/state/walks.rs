@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::monitor::namespace::query::{Exposure, Outage};
-use crate::monitor::service::origin::OriginId;
-use crate::types::ServerId;
-use crate::wire::metadata::Refusal;
+use crate::namespace::query::{Exposure, Outage};
+use crate::service::origin::OriginId;
+use okapifs_protocol::types::ServerId;
+use okapifs_protocol::wire::metadata::Refusal;
 
 /// How long `status` waits for a walk.
 pub(crate) const STATUS_PATIENCE: Duration = Duration::from_secs(1);
@@ -187,7 +187,7 @@ impl Walks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::fixtures::at;
+    use okapifs_runtime::fixtures::at;
 
     fn outage(last_loss: u64) -> Outage {
         Outage { servers: [ServerId(1), ServerId(2)].into(), last_loss, ..Outage::default() }

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::service::leader::state::backups::{COPIES_MIN, Duty};
-use crate::monitor::service::origin::Origin;
-use crate::types::ServerId;
-use crate::wire::backup::{Ask, Turn};
-use crate::wire::metadata::{Refusal, Response};
+use crate::namespace::query;
+use crate::service::leader::Leadership;
+use crate::service::leader::state::backups::{COPIES_MIN, Duty};
+use crate::service::origin::Origin;
+use okapifs_protocol::types::ServerId;
+use okapifs_protocol::wire::backup::{Ask, Turn};
+use okapifs_protocol::wire::metadata::{Refusal, Response};
 
 /// How long a command that takes rights away waits for the backups.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(10);

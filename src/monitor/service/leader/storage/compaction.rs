@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::monitor::namespace::query::{self, Outlook, Scope};
-use crate::monitor::service::leader::state::compaction::{Conditions, Walk, widths};
-use crate::monitor::service::leader::{Leadership, State};
-use crate::monitor::service::origin::Origin;
-use crate::types::{OpSeq, VolumeEntry, VolumeId};
-use crate::wire::metadata::{Refusal, Response};
-use crate::wire::mutations::Op;
+use crate::namespace::query::{self, Outlook, Scope};
+use crate::service::leader::state::compaction::{Conditions, Walk, widths};
+use crate::service::leader::{Leadership, State};
+use crate::service::origin::Origin;
+use okapifs_protocol::types::{OpSeq, VolumeEntry, VolumeId};
+use okapifs_protocol::wire::metadata::{Refusal, Response};
+use okapifs_protocol::wire::mutations::Op;
 
 impl Leadership {
     /// Returns a portion of compaction work, if there is any. Only an unrestricted client may ask.
@@ -33,7 +33,7 @@ impl Leadership {
             let (mut outlook, scope) = self.state.lock().next_search(walk, now);
             let (outlook, (looked, costs)) = self
                 .on_snapshot(move |read| {
-                    let looked = query::find_compaction_in(read, &mut outlook, &scope)?;
+                    let looked = query::find_compaction(read, &mut outlook, &scope)?;
                     Ok((outlook, looked))
                 })
                 .await?;

@@ -6,16 +6,16 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::service::leader::admin::health;
-use crate::monitor::service::leader::state::deletions::Order;
-use crate::monitor::service::leader::state::servers::ORDERS_MAX;
-use crate::types::{OpSeq, ServerId, ShardIndex, StripeId};
-use crate::wire::metadata::Refusal;
-use crate::wire::servers::Usage;
-use crate::wire::shards::ShardId;
+use crate::namespace::command::Action;
+use crate::namespace::query;
+use crate::service::leader::Leadership;
+use crate::service::leader::admin::health;
+use crate::service::leader::state::deletions::Order;
+use crate::service::leader::state::servers::ORDERS_MAX;
+use okapifs_protocol::types::{OpSeq, ServerId, ShardIndex, StripeId};
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::servers::Usage;
+use okapifs_protocol::wire::shards::ShardId;
 
 /// A shard that a server is ordered to delete.
 struct Doomed {

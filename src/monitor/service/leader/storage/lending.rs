@@ -1,14 +1,14 @@
 //! Handles the enrollment, shutdown notices and removal of lent servers, none of which needs an
 //! administrator.
 
-use crate::crypto::Identity;
-use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::Leadership;
-use crate::types::{ServerChanges, ServerDuty, StorageClass, VolumeId};
-use crate::wire::lending::{self, Away, Lending};
-use crate::wire::metadata::{Refusal, Response};
-use crate::wire::trust::Enrolling;
+use crate::namespace::command::Action;
+use crate::namespace::query;
+use crate::service::leader::Leadership;
+use okapifs_protocol::crypto::Identity;
+use okapifs_protocol::types::{ServerChanges, ServerDuty, StorageClass, VolumeId};
+use okapifs_protocol::wire::lending::{self, Away, Lending};
+use okapifs_protocol::wire::metadata::{Refusal, Response};
+use okapifs_protocol::wire::trust::Enrolling;
 
 impl Leadership {
     /// Enrolls a lent server for a client with full write access. Such a client gains no power by

@@ -6,14 +6,14 @@ use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::env::sometimes;
-use crate::monitor::service::group::ping::{PING_TIMEOUT, ping};
-use crate::monitor::service::leader::Leadership;
-use crate::monitor::service::leader::state::servers::{Doubt, Round};
-use crate::types::{MonitorId, ServerState};
-use crate::wire::machines::Machine;
-use crate::wire::metadata::Refusal;
-use crate::wire::peers::{Echo, Request, Response};
+use crate::service::group::ping::{PING_TIMEOUT, ping};
+use crate::service::leader::Leadership;
+use crate::service::leader::state::servers::{Doubt, Round};
+use okapifs_protocol::types::{MonitorId, ServerState};
+use okapifs_protocol::wire::machines::Machine;
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::peers::{Echo, Request, Response};
+use okapifs_runtime::sometimes;
 
 const TICK: Duration = Duration::from_secs(1);
 /// The time between the starts of two rounds, which keeps a burst of pings from filling a link.

@@ -19,20 +19,20 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::env::sometimes;
-use crate::monitor::counted::View;
-use crate::monitor::namespace::command::{Action, ShardMove};
-use crate::monitor::namespace::query::{self, Absences, Impaired};
-use crate::monitor::service::leader::state::rebuild::{Look, Writers};
-use crate::monitor::service::leader::{Leadership, State};
-use crate::monitor::service::origin::Origin;
-use crate::types::{Epoch, ServerId, StripeId};
-use crate::wire::activity::Source;
-use crate::wire::admin::RebuildStatus;
-use crate::wire::events::EventKind;
-use crate::wire::metadata::Refusal;
-use crate::wire::servers::Restores;
-use crate::wire::shards::ShardId;
+use crate::counted::View;
+use crate::namespace::command::{Action, ShardMove};
+use crate::namespace::query::{self, Absences, Impaired};
+use crate::service::leader::state::rebuild::{Look, Writers};
+use crate::service::leader::{Leadership, State};
+use crate::service::origin::Origin;
+use okapifs_protocol::types::{Epoch, ServerId, StripeId};
+use okapifs_protocol::wire::activity::Source;
+use okapifs_protocol::wire::admin::RebuildStatus;
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::servers::Restores;
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::sometimes;
 
 const TICK: Duration = Duration::from_millis(200);
 /// How long rebuilding pauses after a failure.

@@ -3,20 +3,20 @@
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 
-use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::state::servers::Reading;
-use crate::monitor::service::leader::{Leadership, State};
-use crate::monitor::service::origin::Origin;
-use crate::types::{Epoch, ServerId, ShardHash, TicketKey};
-use crate::wire::events::EventKind;
-use crate::wire::lending;
-use crate::wire::metadata::{Refusal, Response};
-use crate::wire::servers::{
+use crate::namespace::command::{Action, Outcome};
+use crate::namespace::query;
+use crate::service::leader::state::servers::Reading;
+use crate::service::leader::{Leadership, State};
+use crate::service::origin::Origin;
+use okapifs_protocol::types::{Epoch, ServerId, ShardHash, TicketKey};
+use okapifs_protocol::wire::events::EventKind;
+use okapifs_protocol::wire::lending;
+use okapifs_protocol::wire::metadata::{Refusal, Response};
+use okapifs_protocol::wire::servers::{
     Compared, Description, Drive, Heartbeat, HeartbeatReply, Inventory, Register, Registered,
     Restores, Usage, Witnessed,
 };
-use crate::wire::shards::ShardId;
+use okapifs_protocol::wire::shards::ShardId;
 
 /// The most bytes of text in a server's description.
 const DESCRIPTION_BYTES_MAX: usize = 8 << 10;

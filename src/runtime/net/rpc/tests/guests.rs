@@ -6,7 +6,7 @@ use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 
 use super::*;
-use crate::crypto::Invited;
+use okapifs_protocol::crypto::Invited;
 
 const DAY_S: i64 = 24 * 60 * 60;
 
@@ -105,7 +105,8 @@ async fn an_expired_certificate_makes_a_guest_and_a_renewed_one_a_member() {
     clock.forward(60 * DAY_S);
     let error = open(served.address, &client, Role::Monitor).await.expect_err("the monitor's own");
     assert!(matches!(error, ConnectError::CertificateOutOfDate { .. }), "{error}");
-    let request = crate::crypto::Request::from_der(&server.request().expect("a request"));
+    let request =
+        okapifs_protocol::crypto::Request::from_der(&server.request().expect("a request"));
     let renewed = ca
         .sign(&request.expect("verified"), Role::Monitor, "member", later(made, 60 * DAY_S))
         .expect("signed");
@@ -113,7 +114,8 @@ async fn an_expired_certificate_makes_a_guest_and_a_renewed_one_a_member() {
     let guest = served.connect(&client).await;
     assert_eq!(say(&guest).await.expect("answered"), "member says hello");
 
-    let request = crate::crypto::Request::from_der(&client.request().expect("a request"));
+    let request =
+        okapifs_protocol::crypto::Request::from_der(&client.request().expect("a request"));
     let renewed = ca
         .sign(&request.expect("verified"), Role::Client, "member", later(made, 60 * DAY_S))
         .expect("signed");

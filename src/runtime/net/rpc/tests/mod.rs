@@ -19,14 +19,14 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::link::{Stream, buffered, encrypted};
 use super::*;
-use crate::crypto::{Authority, Credentials, Identity, Role};
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::types::limits::FRAME_PAYLOAD_MAX;
-use crate::types::{ClusterId, Incarnation, Levels, Timestamp};
-use crate::wire::frame::{Kind, PREFIX_BYTES, Prefix};
-use crate::wire::hello::{Hello, Welcome};
+use crate::clock::{Clock, SystemClock};
+use crate::random::Random;
+use crate::sim::SeededRandom;
+use okapifs_protocol::crypto::{Authority, Credentials, Identity, Role};
+use okapifs_protocol::types::limits::FRAME_PAYLOAD_MAX;
+use okapifs_protocol::types::{ClusterId, Incarnation, Levels, Timestamp};
+use okapifs_protocol::wire::frame::{Kind, PREFIX_BYTES, Prefix};
+use okapifs_protocol::wire::hello::{Hello, Welcome};
 
 /// A timeout that expires only if a call is never answered.
 const LONG: Duration = Duration::from_secs(60);

@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::draw;
-use crate::sim::cluster::Cluster;
-use crate::sim::scenarios::cluster::files::{Files, content};
-use crate::types::{Errno, Incarnation, OpSeq};
+use crate::cluster::Cluster;
+use crate::scenarios::cluster::files::{Files, content};
+use okapifs_protocol::types::{Errno, Incarnation, OpSeq};
 
 const SIZES: [usize; 4] = [1, 4096, 70_000, 300_000];
 

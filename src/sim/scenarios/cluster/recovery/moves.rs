@@ -9,15 +9,15 @@ use tokio::time::sleep;
 use super::super::files::Files;
 use super::super::{server, wait_for_status};
 use super::operator;
-use crate::env::sim::run::simulate;
-use crate::monitor::namespace::query;
-use crate::sim::checks::{check_at_rest, wait_until_healthy};
-use crate::sim::cluster::{Cluster, Host, Shape};
-use crate::sim::faults::{Fault, Kind};
-use crate::sim::run::start;
-use crate::tools::admin::duties;
-use crate::types::ServerDuty;
-use crate::wire::admin::Request;
+use crate::checks::{check_at_rest, wait_until_healthy};
+use crate::cluster::{Cluster, Host, Shape};
+use crate::faults::{Fault, Kind};
+use crate::run::start;
+use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::ServerDuty;
+use okapifs_protocol::wire::admin::Request;
+use okapifs_runtime::sim::run::simulate;
+use okapifs_tools::admin::duties;
 
 #[test]
 fn a_withheld_deletion_does_not_block_a_rebuild() {

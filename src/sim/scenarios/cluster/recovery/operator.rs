@@ -12,17 +12,17 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::draw;
-use crate::crypto::Role;
-use crate::env::sim::process::Process;
-use crate::env::sim::world;
-use crate::env::system::recovery::adopt;
-use crate::host::config::node_dir::{NodeDir, make_dir};
-use crate::host::config::{ClientFile, ConfigFile, MonitorFile, find};
-use crate::monitor::namespace::query;
-use crate::monitor::store::Store;
-use crate::node::create;
-use crate::sim::cluster::{Cluster, Host};
-use crate::tools::recover::{self, Census, Founder, Local, Plan, RecoverError, Site};
+use crate::cluster::{Cluster, Host};
+use okapifs_config::node_dir::{NodeDir, make_dir};
+use okapifs_config::{ClientFile, ConfigFile, MonitorFile, find};
+use okapifs_monitor::namespace::query;
+use okapifs_monitor::store::Store;
+use okapifs_node::create;
+use okapifs_protocol::crypto::Role;
+use okapifs_runtime::net::recovery::adopt;
+use okapifs_runtime::sim::process::Process;
+use okapifs_runtime::sim::world;
+use okapifs_tools::recover::{self, Census, Founder, Local, Plan, RecoverError, Site};
 
 /// How many attempts may be interrupted by a power cut.
 const INTERRUPTIONS_MAX: u64 = 3;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{Reason, Snapshot};
-use crate::wire::admin::listed;
-use crate::wire::machines::ID_PREFIX;
+use okapifs_protocol::wire::admin::listed;
+use okapifs_protocol::wire::machines::ID_PREFIX;
 
 /// Returns one reason for each path, because all clients of a reusable token share theirs.
 pub(super) fn reasons(snapshot: &Snapshot) -> impl Iterator<Item = Reason> {

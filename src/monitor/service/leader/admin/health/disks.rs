@@ -1,12 +1,12 @@
 //! Names a server's failing or dead disk, and says how to replace it.
 
 use super::{Reason, Server, on_machine};
-use crate::monitor::service::leader::state::servers::Doubt;
-use crate::types::{ServerDuty, ServerState};
-use crate::wire::admin::{DISK_ERRORS, ServerStatus};
-use crate::wire::machines::Machine;
-use crate::wire::metadata::Absence;
-use crate::wire::servers::{Description, Drive};
+use crate::service::leader::state::servers::Doubt;
+use okapifs_protocol::types::{ServerDuty, ServerState};
+use okapifs_protocol::wire::admin::{DISK_ERRORS, ServerStatus};
+use okapifs_protocol::wire::machines::Machine;
+use okapifs_protocol::wire::metadata::Absence;
+use okapifs_protocol::wire::servers::{Description, Drive};
 
 /// Lists everything known that helps to find a server's disk. `dir` is the server's directory.
 pub(crate) fn disk_label(dir: &str, place: Option<&Description>, drive: Option<&Drive>) -> String {

@@ -2,11 +2,11 @@
 //! or keeps a deleted claim's volume, or a mirror is overdue.
 
 use super::{Reason, Snapshot};
-use crate::env::steady::Aging;
-use crate::types::Timestamp;
-use crate::wire::admin::{counted, listed};
-use crate::wire::mirrors::Mirror;
-use crate::wire::retention::{Protection, Weakening, time_left};
+use okapifs_protocol::types::Timestamp;
+use okapifs_protocol::wire::admin::{counted, listed};
+use okapifs_protocol::wire::mirrors::Mirror;
+use okapifs_protocol::wire::retention::{Protection, Weakening, time_left};
+use okapifs_runtime::steady::Aging;
 
 /// The warning about dropped history ends this many seconds after the last drop.
 const DROP_WARNING_S: i64 = 24 * 3600;

@@ -2,9 +2,9 @@
 //! for each of its processes.
 
 use super::{Reason, Snapshot};
-use crate::types::{ServerDuty, ServerState};
-use crate::wire::admin::{ServerStatus, listed};
-use crate::wire::machines::Machine;
+use okapifs_protocol::types::{ServerDuty, ServerState};
+use okapifs_protocol::wire::admin::{ServerStatus, listed};
+use okapifs_protocol::wire::machines::Machine;
 
 /// Returns the machines on which nothing answers. A machine whose agent reports why a server does
 /// not run is not down, and a revoked server or a dead disk has a sentence of its own.

@@ -25,26 +25,26 @@ pub(crate) use disks::disk_label;
 pub(crate) use history::{Dropped, is_recent_drop};
 pub(crate) use monitors::{needed_beside, to_spare};
 
-use crate::monitor::namespace::records::Recovery;
-use crate::monitor::service::leader::state::rebuild::{Shortfall, Stall};
-use crate::monitor::service::leader::state::servers::Doubt;
-use crate::monitor::service::leader::state::servers::full::full_bytes;
-use crate::monitor::service::vault;
-use crate::types::space::reboot_grace;
-use crate::types::{
+use crate::namespace::records::Recovery;
+use crate::service::leader::state::rebuild::{Shortfall, Stall};
+use crate::service::leader::state::servers::Doubt;
+use crate::service::leader::state::servers::full::full_bytes;
+use crate::service::vault;
+use okapifs_protocol::types::space::reboot_grace;
+use okapifs_protocol::types::{
     Health, MonitorId, ServerDuty, ServerId, ServerState, StorageClass, VolumeEntry, VolumeId,
     Weight,
 };
-use crate::wire::admin::{
+use okapifs_protocol::wire::admin::{
     MONITORS_FULL, MonitorStatus, NEW_LEADER, RebuildStatus, SERVER_MAINTENANCE, SERVERS_FULL,
     ServerStatus, StripesStatus, counted, listed, reason_key,
 };
-use crate::wire::machines::Machine;
-use crate::wire::metadata::Absence;
-use crate::wire::mirrors::Mirror;
-use crate::wire::registry::Registry;
-use crate::wire::retention::Protection;
-use crate::wire::servers::Usage;
+use okapifs_protocol::wire::machines::Machine;
+use okapifs_protocol::wire::metadata::Absence;
+use okapifs_protocol::wire::mirrors::Mirror;
+use okapifs_protocol::wire::registry::Registry;
+use okapifs_protocol::wire::retention::Protection;
+use okapifs_protocol::wire::servers::Usage;
 
 /// A server is nearly full when its space for new data is below its capacity divided by this.
 const NEARLY_FULL_PART: u64 = 10;

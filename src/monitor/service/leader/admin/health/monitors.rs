@@ -1,9 +1,9 @@
 //! Reports monitors that are missing or badly placed, and where a new one should run.
 
 use super::{Reason, SILENCE_ADVICE, Snapshot, on_machine};
-use crate::types::{DiskRoom, MonitorRole, ServerState};
-use crate::wire::admin::{MonitorStatus, any_of, listed};
-use crate::wire::machines::Machine;
+use okapifs_protocol::types::{DiskRoom, MonitorRole, ServerState};
+use okapifs_protocol::wire::admin::{MonitorStatus, any_of, listed};
+use okapifs_protocol::wire::machines::Machine;
 
 /// A learner that lags by at most this many log entries can vote within a moment.
 const LAG_MAX: u64 = 1000;

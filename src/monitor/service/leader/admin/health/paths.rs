@@ -1,10 +1,10 @@
 //! Reports the network paths on which monitors cannot reach servers that are up.
 
 use super::{Reason, Server, Snapshot, on_machine};
-use crate::monitor::service::leader::state::servers::Doubt;
-use crate::types::ServerState;
-use crate::wire::admin::{MonitorStatus, SERVER_UNREACHABLE, ServerStatus, listed};
-use crate::wire::machines::Machine;
+use crate::service::leader::state::servers::Doubt;
+use okapifs_protocol::types::ServerState;
+use okapifs_protocol::wire::admin::{MonitorStatus, SERVER_UNREACHABLE, ServerStatus, listed};
+use okapifs_protocol::wire::machines::Machine;
 
 pub(super) fn reasons(snapshot: &Snapshot, machines: &[Machine<'_>]) -> Vec<Reason> {
     let isolated = snapshot.monitors.iter().filter_map(|one| isolated(one, snapshot, machines));

@@ -1,8 +1,8 @@
 //! Reports what is left to do after `okapifs recover`.
 
 use super::{Reason, Server, Snapshot};
-use crate::types::Health;
-use crate::wire::admin::listed;
+use okapifs_protocol::types::Health;
+use okapifs_protocol::wire::admin::listed;
 
 pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
     let Some(recovery) = &snapshot.recovery else { return Vec::new() };

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use super::stalls::how_to_make_space;
 use super::{Reason, Snapshot, Volume, takes_data};
-use crate::types::{ServerId, StorageClass};
-use crate::wire::admin::{ServerStatus, sized};
-use crate::wire::machines::Machine;
-use crate::wire::servers::Usage;
+use okapifs_protocol::types::{ServerId, StorageClass};
+use okapifs_protocol::wire::admin::{ServerStatus, sized};
+use okapifs_protocol::wire::machines::Machine;
+use okapifs_protocol::wire::servers::Usage;
 
 pub(super) fn reasons(snapshot: &Snapshot, machines: &[Machine<'_>]) -> Vec<Reason> {
     let reason = |Volume { path, entry, .. }: &Volume| {

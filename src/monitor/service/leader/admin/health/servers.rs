@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use super::{FAILING_DAYS, Reason, SILENCE_ADVICE, Server, Snapshot, full_bytes, is_nearly_full};
-use crate::types::{ServerDuty, ServerState};
-use crate::wire::admin::{SERVER_MAINTENANCE, ServerStatus, counted, listed};
-use crate::wire::machines::{Machine, host};
-use crate::wire::metadata::Absence;
-use crate::wire::scan::ScanProgress;
-use crate::wire::servers::{Scrubbed, Usage};
+use okapifs_protocol::types::{ServerDuty, ServerState};
+use okapifs_protocol::wire::admin::{SERVER_MAINTENANCE, ServerStatus, counted, listed};
+use okapifs_protocol::wire::machines::{Machine, host};
+use okapifs_protocol::wire::metadata::Absence;
+use okapifs_protocol::wire::scan::ScanProgress;
+use okapifs_protocol::wire::servers::{Scrubbed, Usage};
 
 pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason> {
     let mut reasons = Vec::from_iter(needed_in_maintenance(snapshot));

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::{Reason, Snapshot, takes_data};
-use crate::monitor::service::leader::state::rebuild::{Shortfall, Stall};
-use crate::types::{ServerDuty, ServerId, ServerState};
-use crate::wire::admin::{LACKS_SPACE, any_of, counted, listed, sized};
-use crate::wire::machines::Machine;
+use crate::service::leader::state::rebuild::{Shortfall, Stall};
+use okapifs_protocol::types::{ServerDuty, ServerId, ServerState};
+use okapifs_protocol::wire::admin::{LACKS_SPACE, any_of, counted, listed, sized};
+use okapifs_protocol::wire::machines::Machine;
 
 pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
     if snapshot.stripes.at_risk == 0 && snapshot.rebuild.is_none() {

@@ -1,10 +1,10 @@
 //! Table-driven tests of the health report, for single problems and for pairs of problems.
 
 use super::*;
-use crate::types::{MonitorRole, VolumeId, VolumePolicy, Width};
-use crate::wire::machines::samples;
-use crate::wire::scan::{ScanProgress, ScanStage};
-use crate::wire::servers::{Description, Drive};
+use okapifs_protocol::types::{MonitorRole, VolumeId, VolumePolicy, Width};
+use okapifs_protocol::wire::machines::samples;
+use okapifs_protocol::wire::scan::{ScanProgress, ScanStage};
+use okapifs_protocol::wire::servers::{Description, Drive};
 
 /// Machine `a` is number 1, and so on.
 fn number(machine: &str) -> u8 {

@@ -26,9 +26,9 @@ use std::time::Duration;
 pub(crate) use reasons::{Allowance, Circumstances, Writer};
 
 use self::reasons::{Reason, Reasons};
-use crate::monitor::namespace::query::{Footprint, Held};
-use crate::monitor::namespace::records::Size;
-use crate::types::{StorageClass, Timestamp, VolumeEntry, VolumeId, scale};
+use crate::namespace::query::{Footprint, Held};
+use crate::namespace::records::Size;
+use okapifs_protocol::types::{StorageClass, Timestamp, VolumeEntry, VolumeId, scale};
 
 const DAY_S: u64 = 24 * 3600;
 /// Growth counts from this long before a shortage.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::{Shortage, Situation};
-use crate::types::{StorageClass, VolumeEntry, scale};
+use okapifs_protocol::types::{StorageClass, VolumeEntry, scale};
 
 /// Growth explains a shortage only if it is at most this old.
 const GROWTH_WINDOW: Duration = Duration::from_secs(300);

@@ -1,7 +1,7 @@
 //! Tests of which history is dropped, with synthetic footprints.
 
 use super::*;
-use crate::types::{VolumePolicy, Width};
+use okapifs_protocol::types::{VolumePolicy, Width};
 
 const MIB: u64 = 1 << 20;
 const DAY: i64 = 24 * 3600;

@@ -14,10 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::monitor::service::leader::state::servers::Host;
-use crate::types::space::share;
-use crate::types::{ServerId, Weight, scale};
-use crate::wire::servers::Usage;
+use crate::service::leader::state::servers::Host;
+use okapifs_protocol::types::space::share;
+use okapifs_protocol::types::{ServerId, Weight, scale};
+use okapifs_protocol::wire::servers::Usage;
 
 /// The fill level of a completely full server.
 const PARTS: u64 = 10_000;

@@ -14,10 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{has_space_to_rebuild, room_kept};
-use crate::monitor::service::leader::state::servers::Host;
-use crate::types::space::{floor, raw_room, suffices_after_replacement};
-use crate::types::{RoomKind, ServerDuty, ServerId, StorageClass, Weight};
-use crate::wire::servers::Usage;
+use crate::service::leader::state::servers::Host;
+use okapifs_protocol::types::space::{floor, raw_room, suffices_after_replacement};
+use okapifs_protocol::types::{RoomKind, ServerDuty, ServerId, StorageClass, Weight};
+use okapifs_protocol::wire::servers::Usage;
 
 /// The space that one shard needs on its destination.
 #[derive(Clone, Copy, Debug)]

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::placeless::Tally;
-use crate::monitor::service::leader::state::servers::Host;
-use crate::types::ServerId;
+use crate::service::leader::state::servers::Host;
+use okapifs_protocol::types::ServerId;
 
 /// After a scan that found crowded shards, the pause is this many times the scan's duration.
 const PAUSES: u32 = 20;

@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use super::budget::{Budget, Demand};
 use super::{BYTES_EACH, LOOKED_AT_MAX, ORDERS_EACH, room_kept};
-use crate::env::is_small;
-use crate::monitor::namespace::query::Walk;
-use crate::monitor::service::leader::state::servers::Host;
-use crate::types::limits::BLOCK;
-use crate::types::{ServerId, StripeId, StripeRecord, scale};
-use crate::wire::servers::Usage;
-use crate::wire::shards::ShardId;
+use crate::namespace::query::Walk;
+use crate::service::leader::state::servers::Host;
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{ServerId, StripeId, StripeRecord, scale};
+use okapifs_protocol::wire::servers::Usage;
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::is_small;
 
 /// The percentages at which moving begins and ends: of the capacity, and of the limit on packs.
 const SPACE_MARKS: [u64; 2] = [80, 70];

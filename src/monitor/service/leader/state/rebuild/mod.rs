@@ -15,9 +15,9 @@ pub(crate) use self::budget::Writers;
 pub(crate) use self::placeless::Shortfall;
 pub(crate) use self::plan::{Look, Plan};
 pub(crate) use self::stalls::Stall;
-use crate::types::limits::STRIPE_BYTES_MAX;
-use crate::types::{ShardIndex, StripeRecord, scale};
-use crate::wire::servers::Usage;
+use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
+use okapifs_protocol::types::{ShardIndex, StripeRecord, scale};
+use okapifs_protocol::wire::servers::Usage;
 
 /// The maximum number of orders sent to a server at a time, and pending per server on average.
 const ORDERS_EACH: usize = 256;

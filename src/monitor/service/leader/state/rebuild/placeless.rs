@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::types::ServerId;
+use okapifs_protocol::types::ServerId;
 
 /// The shards that would have a destination if it had more free space.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -36,13 +36,13 @@ use super::descent::{self, Descent, Search};
 use super::placeless::{Placeless, Shortfall, Tally};
 use super::stalls::{Stall, Stalls};
 use super::{BYTES_EACH, LOOKED_AT_MAX, ORDERS_EACH};
-use crate::monitor::namespace::command::ShardMove;
-use crate::monitor::namespace::query::{Absences, Impaired, Walk};
-use crate::monitor::service::leader::state::servers::Host;
-use crate::types::{ServerId, ServerState, StorageClass, StripeId, StripeRecord, scale};
-use crate::wire::admin::BalanceStatus;
-use crate::wire::servers::Restore;
-use crate::wire::shards::ShardId;
+use crate::namespace::command::ShardMove;
+use crate::namespace::query::{Absences, Impaired, Walk};
+use crate::service::leader::state::servers::Host;
+use okapifs_protocol::types::{ServerId, ServerState, StorageClass, StripeId, StripeRecord, scale};
+use okapifs_protocol::wire::admin::BalanceStatus;
+use okapifs_protocol::wire::servers::Restore;
+use okapifs_protocol::wire::shards::ShardId;
 
 /// For rebalancing, the limits on the orders are divided by this.
 const UNEVEN_PART: usize = 4;

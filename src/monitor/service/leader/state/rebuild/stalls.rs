@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::types::ServerId;
+use okapifs_protocol::types::ServerId;
 
 /// Setbacks are reported once they have gone on for this long.
 const REPORTED_AFTER: Duration = Duration::from_secs(10);

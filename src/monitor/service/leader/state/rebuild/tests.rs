@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use super::Stall;
 use super::plan::{Look, Plan};
-use crate::env::fixtures::at;
-use crate::monitor::namespace::command::ShardMove;
-use crate::monitor::namespace::query::{Absences, Impaired, Walk};
-use crate::monitor::service::leader::state::servers::Host;
-use crate::types::{
+use crate::namespace::command::ShardMove;
+use crate::namespace::query::{Absences, Impaired, Walk};
+use crate::service::leader::state::servers::Host;
+use okapifs_protocol::types::{
     Codec, Epoch, RoomKind, ServerDuty, ServerEntry, ServerId, ServerState, ShardHash, ShardIndex,
     ShardPlace, StorageClass, StripeId, StripeRecord, Weight, Width,
 };
-use crate::wire::servers::Usage;
-use crate::wire::shards::ShardId;
+use okapifs_protocol::wire::servers::Usage;
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::fixtures::at;
 
 pub(super) fn entry(id: u64, domain: u64) -> ServerEntry {
     ServerEntry {

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use super::{Outdated, Servers};
-use crate::env::steady::Aging;
-use crate::types::{Epoch, ServerDuty, ServerId, ServerState, StorageClass, Timestamp};
+use okapifs_protocol::types::{Epoch, ServerDuty, ServerId, ServerState, StorageClass, Timestamp};
+use okapifs_runtime::steady::Aging;
 
 impl Servers {
     /// Records that a server announced its shutdown at `time`. It is away until it registers again.

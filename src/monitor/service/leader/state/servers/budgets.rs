@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{Server, Servers};
-use crate::monitor::namespace::query::Budget;
-use crate::types::limits::STRIPE_BYTES_MAX;
-use crate::types::space::{floor, raw_room};
-use crate::types::{RoomKind, ServerId, StorageClass, VolumeEntry, VolumeId, scale};
-use crate::wire::servers::Usage;
+use crate::namespace::query::Budget;
+use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
+use okapifs_protocol::types::space::{floor, raw_room};
+use okapifs_protocol::types::{RoomKind, ServerId, StorageClass, VolumeEntry, VolumeId, scale};
+use okapifs_protocol::wire::servers::Usage;
 
 /// Any portion fits into this much free space. A budget ignores more, so that it seldom changes.
 const AMPLE_BYTES: u64 = 3 * STRIPE_BYTES_MAX as u64;

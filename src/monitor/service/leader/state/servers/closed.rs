@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Range;
 
-use crate::types::StripeId;
-use crate::wire::servers::Listing;
+use okapifs_protocol::types::StripeId;
+use okapifs_protocol::wire::servers::Listing;
 
 #[derive(Debug, Default)]
 pub(super) struct ClosedRanges {

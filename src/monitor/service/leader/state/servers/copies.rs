@@ -14,9 +14,9 @@
 //! remain without it.
 
 use super::{Inventory, Servers};
-use crate::monitor::service::leader::state::rebuild::has_space_to_rebuild;
-use crate::types::{ServerId, ServerState, ShardIndex, StripeRecord};
-use crate::wire::shards::ShardId;
+use crate::service::leader::state::rebuild::has_space_to_rebuild;
+use okapifs_protocol::types::{ServerId, ServerState, ShardIndex, StripeRecord};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// The maximum number of deletion orders that are examined and sent for one heartbeat.
 pub(crate) const ORDERS_MAX: usize = 4096;

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Server, Servers};
-use crate::types::{MonitorId, ServerId, ServerState};
-use crate::wire::peers::Echo;
+use okapifs_protocol::types::{MonitorId, ServerId, ServerState};
+use okapifs_protocol::wire::peers::Echo;
 
 /// The time between the starts of two rounds.
 const INTERVAL: Duration = Duration::from_secs(10);

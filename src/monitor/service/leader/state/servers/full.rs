@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::{Server, Servers};
-use crate::types::limits::STRIPE_BYTES_MAX;
-use crate::types::space::raw_room;
-use crate::types::{RoomKind, ServerDuty, ServerId, StorageClass, VolumeId, Weight, scale};
+use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
+use okapifs_protocol::types::space::raw_room;
+use okapifs_protocol::types::{
+    RoomKind, ServerDuty, ServerId, StorageClass, VolumeId, Weight, scale,
+};
 
 /// Returns the free space below which a server or a volume is full, because another stripe may not
 /// fit.

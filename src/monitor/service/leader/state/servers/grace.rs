@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::{Doubt, Host, Server};
-use crate::types::ServerState;
-use crate::types::space::reboot_grace;
-use crate::wire::metadata::Absence;
+use okapifs_protocol::types::ServerState;
+use okapifs_protocol::types::space::reboot_grace;
+use okapifs_protocol::wire::metadata::Absence;
 
 impl Server {
     /// Returns true if the server is given up, or its disk is known to be dead or gone.

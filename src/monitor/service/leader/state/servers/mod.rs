@@ -30,18 +30,18 @@ pub(crate) use retaining::Reading;
 use self::closed::ClosedRanges;
 use self::doubts::Pings;
 use self::relief::Relief;
-use crate::monitor::namespace::query::{Absences, LostShards, Outage, ShardSet};
-use crate::monitor::namespace::records;
-use crate::types::limits::STRIPE_BYTES_MAX;
-use crate::types::timing::{DOWN_TIMEOUT, SUSPECT_TIMEOUT};
-use crate::types::{
+use crate::namespace::query::{Absences, LostShards, Outage, ShardSet};
+use crate::namespace::records;
+use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
+use okapifs_protocol::types::timing::{DOWN_TIMEOUT, SUSPECT_TIMEOUT};
+use okapifs_protocol::types::{
     Epoch, PlacementMap, ServerChanges, ServerDuty, ServerEntry, ServerId, ServerState, ShardIndex,
     StorageClass, StripeId, StripeRecord, Timestamp, VolumeEntry, VolumeId, scale,
 };
-use crate::wire::metadata::Absence;
-use crate::wire::scan::ScanProgress;
-use crate::wire::servers::{Listing, Scrubbed, Usage};
-use crate::wire::shards::ShardId;
+use okapifs_protocol::wire::metadata::Absence;
+use okapifs_protocol::wire::scan::ScanProgress;
+use okapifs_protocol::wire::servers::{Listing, Scrubbed, Usage};
+use okapifs_protocol::wire::shards::ShardId;
 
 /// A server lists its shards at this interval, and also after it registers and after an election.
 const LIST_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use super::full::full_bytes;
 use super::{Contact, Server, Servers};
-use crate::types::space::{raw_room, reboot_grace};
-use crate::types::{
+use okapifs_protocol::types::space::{raw_room, reboot_grace};
+use okapifs_protocol::types::{
     RoomKind, ServerDuty, ServerId, ServerState, StorageClass, VolumeEntry, VolumeId, Weight,
 };
 
@@ -118,8 +118,8 @@ impl Server {
 mod tests {
     use super::super::tests::{ANY, EPOCH, ONE, on, record, volumes};
     use super::*;
-    use crate::env::fixtures::at;
-    use crate::wire::metadata::Absence;
+    use okapifs_protocol::wire::metadata::Absence;
+    use okapifs_runtime::fixtures::at;
 
     /// Returns servers with these capacities in GiB, each in its own domain.
     fn with_capacities(gib: [u64; 3]) -> Servers {

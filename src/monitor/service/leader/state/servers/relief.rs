@@ -9,14 +9,12 @@ use std::time::Duration;
 
 use super::retaining::{Gauge, Reading};
 use super::{Contact, Server, Servers};
-use crate::monitor::service::leader::state::giving_way::{
-    Allowance, Circumstances, Shortage, Writer,
-};
-use crate::types::space::{raw_room, severe_bytes};
-use crate::types::{
+use crate::service::leader::state::giving_way::{Allowance, Circumstances, Shortage, Writer};
+use okapifs_protocol::types::space::{raw_room, severe_bytes};
+use okapifs_protocol::types::{
     ServerDuty, ServerId, ServerState, StorageClass, VolumeEntry, VolumeId, Weight, scale,
 };
-use crate::wire::metadata::Absence;
+use okapifs_protocol::wire::metadata::Absence;
 
 /// A writer counts as waiting for this long after it has asked for space.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use crate::types::scale;
-use crate::wire::servers::Usage;
+use okapifs_protocol::types::scale;
+use okapifs_protocol::wire::servers::Usage;
 
 /// Deletions on a completely full disk first refill the space that the server keeps free, which is
 /// about this much at most.

@@ -7,11 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Server, Servers};
-use crate::monitor::namespace::query::Fullness;
-use crate::monitor::service::leader::state::giving_way::Shortage;
-use crate::types::space::{low_threshold, raw_room, severe_threshold, user_room};
-use crate::types::{RoomKind, ServerId, ServerState, StorageClass, VolumeEntry, VolumeId, Width};
-use crate::wire::servers::Usage;
+use crate::namespace::query::Fullness;
+use crate::service::leader::state::giving_way::Shortage;
+use okapifs_protocol::types::space::{low_threshold, raw_room, severe_threshold, user_room};
+use okapifs_protocol::types::{
+    RoomKind, ServerId, ServerState, StorageClass, VolumeEntry, VolumeId, Width,
+};
+use okapifs_protocol::wire::servers::Usage;
 
 /// Files are defragmented only while more than the capacity divided by this is free.
 const CRAMPED_PART: u64 = 4;

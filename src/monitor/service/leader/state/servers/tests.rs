@@ -1,16 +1,16 @@
 //! Tests of server tracking: registration, silence, missing servers and full disks.
 
 use super::*;
-use crate::env::fixtures::{at, shard};
-use crate::env::steady::Aging;
-use crate::monitor::service::leader::state::giving_way::{Allowance, Shortage};
-use crate::types::{
+use crate::service::leader::state::giving_way::{Allowance, Shortage};
+use okapifs_protocol::types::{
     Codec, MonitorId, OpSeq, Program, RoomKind, ShardHash, ShardIndex, ShardPlace, StripeId,
     TicketKey, VolumePolicy, Width,
 };
-use crate::wire::peers::Echo;
-use crate::wire::scan::ScanStage;
-use crate::wire::servers::{Register, Witnessed};
+use okapifs_protocol::wire::peers::Echo;
+use okapifs_protocol::wire::scan::ScanStage;
+use okapifs_protocol::wire::servers::{Register, Witnessed};
+use okapifs_runtime::fixtures::{at, shard};
+use okapifs_runtime::steady::Aging;
 
 pub(super) const ONE: ServerId = ServerId(1);
 pub(super) const EPOCH: Epoch = Epoch(1);

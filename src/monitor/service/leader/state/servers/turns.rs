@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use super::closed::ClosedRanges;
 use super::{Cause, Inventory, LIST_INTERVAL, Server, Servers};
-use crate::env::{knob, sometimes};
-use crate::types::{ServerId, limits};
-use crate::wire::servers::Listing;
+use okapifs_protocol::types::{ServerId, limits};
+use okapifs_protocol::wire::servers::Listing;
+use okapifs_runtime::{knob, sometimes};
 
 /// How many servers list at a time.
 const TURNS: u64 = 4;

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use super::super::plan::{Look, Plan};
 use super::{Level, NEAR, PARTS, UNEVEN};
-use crate::env::random::Random;
-use crate::env::sim::SeededRandom;
-use crate::monitor::namespace::query::{Absences, Impaired, Walk};
-use crate::monitor::service::leader::state::rebuild::tests::{entry, plan_with_floor};
-use crate::monitor::service::leader::state::servers::Host;
-use crate::types::{
+use crate::namespace::query::{Absences, Impaired, Walk};
+use crate::service::leader::state::rebuild::tests::{entry, plan_with_floor};
+use crate::service::leader::state::servers::Host;
+use okapifs_protocol::types::{
     Codec, ServerId, ServerState, ShardHash, ShardIndex, ShardPlace, StorageClass, StripeId,
     StripeRecord, Weight, Width,
 };
-use crate::wire::servers::Usage;
-use crate::wire::shards::ShardId;
+use okapifs_protocol::wire::servers::Usage;
+use okapifs_protocol::wire::shards::ShardId;
+use okapifs_runtime::random::Random;
+use okapifs_runtime::sim::SeededRandom;
 
 const SHARD: u64 = 4 << 20;
 /// The number of heartbeats before a server's reported usage reflects a move.

@@ -7,10 +7,10 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::files::{PUBLIC, SECRET, write_atomic};
 use super::recovery;
-use crate::crypto::seal::{SealError, SealKey};
-use crate::crypto::{Credentials, CredentialsError, Issued};
+use crate::system::files::{PUBLIC, SECRET, write_atomic};
+use okapifs_protocol::crypto::seal::{SealError, SealKey};
+use okapifs_protocol::crypto::{Credentials, CredentialsError, Issued};
 
 const AUTHORITY: &str = "ca.crt";
 const CERTIFICATE: &str = "node.crt";
@@ -43,7 +43,7 @@ pub fn load_credentials(dir: &Path) -> Result<Credentials, LoadError> {
 }
 
 /// Loads credentials from the files directly in `dir`.
-pub(crate) fn load(dir: &Path) -> Result<Credentials, LoadError> {
+pub fn load(dir: &Path) -> Result<Credentials, LoadError> {
     let authority = read(dir.join(AUTHORITY))?;
     let certificate = read(dir.join(CERTIFICATE))?;
     let key = read(dir.join(KEY))?;
@@ -56,7 +56,7 @@ pub(crate) fn load(dir: &Path) -> Result<Credentials, LoadError> {
 
 /// Writes credentials where [`load`] finds them, the key readable by its owner only. Makes `dir`,
 /// not its parents.
-pub(crate) fn save(dir: &Path, authority_pem: &str, issued: &Issued) -> io::Result<()> {
+pub fn save(dir: &Path, authority_pem: &str, issued: &Issued) -> io::Result<()> {
     match fs::create_dir(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             let message = format!("{} cannot be created: {error}", dir.display());
@@ -76,7 +76,7 @@ pub(crate) fn save(dir: &Path, authority_pem: &str, issued: &Issued) -> io::Resu
 /// If the key file cannot be opened or locked, or [`write_atomic`] fails. The old certificate stays
 /// in place, unless syncing the directory fails after the rename. In that case the new certificate
 /// is in place, but a crash may undo the rename.
-pub(crate) fn save_certificate(dir: &Path, cert_pem: &str) -> io::Result<()> {
+pub fn save_certificate(dir: &Path, cert_pem: &str) -> io::Result<()> {
     let path = dir.join(CERTIFICATE);
     // Lock the key file, because it is never replaced. The lock lasts until this function returns.
     let lock = File::open(dir.join(KEY))?;
@@ -86,7 +86,7 @@ pub(crate) fn save_certificate(dir: &Path, cert_pem: &str) -> io::Result<()> {
 
 /// Gives the member in `dir` a certificate for its old key from an authority that may be new. The
 /// authority is written last, so a member that still has the old one is certified again.
-pub(crate) fn recertify(dir: &Path, authority_pem: &str, cert_pem: &str) -> io::Result<()> {
+pub fn recertify(dir: &Path, authority_pem: &str, cert_pem: &str) -> io::Result<()> {
     recovery::forget(dir)?;
     save_certificate(dir, cert_pem)?;
     write_atomic(&dir.join(AUTHORITY), authority_pem.as_bytes(), PUBLIC)
@@ -98,7 +98,7 @@ pub(crate) fn read_certificate(dir: &Path) -> Result<String, LoadError> {
 }
 
 /// Loads the sealing key of the monitor in `dir`. Returns `None` if it has no key yet.
-pub(crate) fn load_seal_key(dir: &Path) -> Result<Option<SealKey>, LoadError> {
+pub fn load_seal_key(dir: &Path) -> Result<Option<SealKey>, LoadError> {
     let path = dir.join("tls").join(SEAL_KEY);
     match read(path.clone()) {
         Ok(text) => {
@@ -110,7 +110,7 @@ pub(crate) fn load_seal_key(dir: &Path) -> Result<Option<SealKey>, LoadError> {
 }
 
 /// Writes the sealing key where [`load_seal_key`] finds it, readable by its owner only.
-pub(crate) fn save_seal_key(dir: &Path, key: &SealKey) -> io::Result<()> {
+pub fn save_seal_key(dir: &Path, key: &SealKey) -> io::Result<()> {
     write_atomic(&dir.join("tls").join(SEAL_KEY), format!("{}\n", key.to_hex()).as_bytes(), SECRET)
 }
 
@@ -125,8 +125,8 @@ fn read(path: PathBuf) -> Result<String, LoadError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crypto::{Authority, Role};
-    use crate::types::{ClusterId, Timestamp};
+    use okapifs_protocol::crypto::{Authority, Role};
+    use okapifs_protocol::types::{ClusterId, Timestamp};
 
     #[test]
     fn saved_credentials_load_and_a_missing_or_bad_key_is_reported() {
