@@ -35,7 +35,7 @@ pub async fn wait_until_all_works(
     dir: &NodeDir,
     deadline: &Deadline,
 ) -> anyhow::Result<Vec<String>> {
-    let agent = agent(dir, deadline).await?;
+    let (agent, progress) = (agent(dir, deadline).await?, print::Status::new());
     loop {
         // The monitors can take seconds to answer, so they are asked before the agent.
         let overdue = if deadline.has_passed() { Some(ask_status(dir).await) } else { None };
@@ -72,6 +72,9 @@ pub async fn wait_until_all_works(
                 (waited, _) => waited.map(|learner| broken.into_iter().chain(learner).collect()),
             };
         };
+        if let Some(first) = broken.first() {
+            progress.show(first);
+        }
         // A monitor may have made progress meanwhile.
         if let Some(answer) = overdue.filter(|_| deadline.has_passed()) {
             let late = format!(

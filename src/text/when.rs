@@ -24,7 +24,10 @@ pub fn parse(text: &str) -> Result<SystemTime, String> {
     let time = read(text, &now)?;
     // `history` rounds times up to a second.
     if time > &now + 1.second() {
-        return Err(format!("{} is in the future: name an earlier time", shown(&time)));
+        return Err(format!(
+            "{} is in the future: name an earlier time, or a snapshot from `ls .snapshot`",
+            shown(&time)
+        ));
     }
     Ok(time.timestamp().into())
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::cluster::success;
+use crate::common::cluster::{Cluster, success, text};
 use crate::common::disks::{shut_down, unmount};
 use crate::common::files::Random;
 use crate::common::mounts::shell;
@@ -25,6 +25,7 @@ tests![
     check_names_the_files_on_dead_disks: Waits,
     a_blocked_port_is_reported_until_it_opens: Waits,
     a_dead_boot_disk_is_not_blamed_on_the_data_disk: Waits,
+    check_notices_a_truncated_pack: Quick,
     a_new_disk_that_was_not_mounted_is_pointed_out,
     the_kernels_serial_number_is_shown,
 ];
@@ -104,6 +105,18 @@ fn replace_dead_disk(filesystem: &str, last: usize) {
     machines.have_done(1, &["check", "--data"]);
     let name = Path::new(&file).file_name().expect("a name");
     assert!(fs::read(machines.mount(2).join(name)).expect("read") == data);
+}
+
+/// The first shard stays readable, so the disk seems to work.
+fn check_notices_a_truncated_pack() {
+    let cluster = Cluster::new(3, 2, 1);
+    shell(
+        &cluster.mnt(),
+        "for name in a b c; do head -c 100K /dev/urandom > $name; sync $name; done",
+    );
+    shell(&cluster.root(), "truncate --size 80K server-2/packs/*.pack");
+    let output = cluster.okapifs(&["check"]);
+    assert!(!output.status.success() && text(&output).contains("/c"), "{}", text(&output));
 }
 
 /// The servers keep running, and their indexes still list every shard.

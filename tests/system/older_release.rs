@@ -18,6 +18,7 @@ tests![
     it_is_upgraded_by_way_of_the_previous_release,
     it_is_stopped_and_migrated,
     a_new_monitor_does_not_start_beside_it,
+    a_mount_that_outlives_it_stops_the_migration,
 ];
 
 /// Returns a cluster of 0.3.0 with an open file, after each kind of upgrade has been refused.
@@ -100,4 +101,22 @@ fn a_new_monitor_does_not_start_beside_it() {
     file.sync_all().expect("the other monitors still serve");
     cluster.install_program(&released_program("c3197f61"));
     wait_until_healthy(&cluster);
+}
+
+/// The mount has a write that only an older cluster can take.
+fn a_mount_that_outlives_it_stops_the_migration() {
+    let (cluster, mut file) = after_refusals();
+    let mount = pids_in(&cluster.mnt());
+    cluster.kill_agent();
+    for pid in pids_in(cluster.scratch()).into_iter().filter(|pid| !mount.contains(pid)) {
+        send(pid, libc::SIGKILL);
+    }
+    file.write_all(b"unsaved\n").expect("written");
+    let mut up = Command::new(cluster.scratch().join("okapifs"));
+    let output = up.arg("up").arg(cluster.root()).arg("--detach").output().expect("it can be run");
+    let reason = format!("the mount at {} still runs an older okapifs", cluster.mnt().display());
+    assert!(!output.status.success() && text(&output).contains(&reason), "{}", text(&output));
+
+    cluster.install_program(&previous_program());
+    file.sync_all().expect("the write is saved");
 }

@@ -1,7 +1,5 @@
 //! A certificate's validity period, and the time at which renewal is due.
 
-use std::time::Duration;
-
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 

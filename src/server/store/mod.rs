@@ -489,7 +489,9 @@ impl Store {
             Err(_) => return Verdict::Unknown,
         };
         if !deep && entry.condition == Condition::Whole {
-            return Verdict::Present { hash: entry.hash };
+            // One open segment answers for many shards, but each file would cost a seek.
+            let fits = entry.is_file() || self.check_length(id, &entry).is_ok();
+            return if fits { Verdict::Present { hash: entry.hash } } else { self.look(id) };
         }
         // Reopen the file, because a cached descriptor can still read a file that was removed.
         self.forget_descriptor(id, &entry);

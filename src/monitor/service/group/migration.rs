@@ -7,11 +7,12 @@
 //! | answer | conclusion |
 //! |---|---|
 //! | a monitor of the previous release runs at a supported level | this monitor lags, and joins as usual |
-//! | any other older program answers | the cluster still runs, so this monitor exits |
+//! | any other older program answers, or an older mount runs on this machine | the cluster still runs, so this monitor exits |
 //! | neither | the monitor *migrates*: it speaks only the newest level, which no older program knows |
 //!
 //! A silent machine does not block a migration. If it returns with an older program, it is refused.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,14 +25,17 @@ use crate::service::config::RunError;
 use crate::store::StoreError;
 use okapifs_protocol::crypto::Role;
 use okapifs_protocol::types::Levels;
+use okapifs_protocol::wire::metadata::ClientInfo;
 use okapifs_runtime::net::rpc::{ConnectError, Connection};
+use okapifs_runtime::system::lock::RunLock;
+use okapifs_runtime::system::{node, proc};
 
 /// How long a member may take to answer, and the pause between two rounds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 enum Finding {
     Lags,
-    /// This member, given by its name and address, runs an older program.
+    /// This member runs an older program.
     StillRuns(String),
     Migrates,
 }
@@ -75,6 +79,21 @@ fn is_outdated(peers: &Peers) -> Result<bool, StoreError> {
     Ok(query::cluster(store)?.is_some() && query::level(store)? < Levels::OURS.oldest)
 }
 
+/// Names an older mount that still runs on this machine. It may hold unsaved writes, which only an
+/// older cluster can take. Mounts do not listen, so those of other machines go unnoticed.
+fn old_mount(peers: &Peers) -> Result<Option<String>, StoreError> {
+    let open = query::sessions(&*peers.store)?.into_iter().map(|(_, session)| session.client);
+    let evicted = query::evicted_mounts(&*peers.store)?.into_iter().map(|(_, gone)| gone.client);
+    let is_alive = |client: &ClientInfo| {
+        // A new mount in the same place takes the same lock, but has another process ID.
+        node().is_ok_and(|here| client.boot == here.boot)
+            && !RunLock::is_free(Path::new(&client.run_lock))
+            && proc::status(client.pid).is_some()
+    };
+    let mount = open.chain(evicted).find(|client| client.is_mount() && is_alive(client));
+    Ok(mount.map(|client| format!("the mount at {}", client.mountpoint)))
+}
+
 async fn greet_members(peers: &Peers) -> Result<Finding, StoreError> {
     let mut members = Vec::new();
     for (_, monitor) in query::monitors(&*peers.store)? {
@@ -89,7 +108,7 @@ async fn greet_members(peers: &Peers) -> Result<Finding, StoreError> {
     let greetings = members.iter().map(|(role, _, address)| {
         Connection::greet(address, &peers.credentials, *role, newest, ANSWER_TIMEOUT)
     });
-    let mut finding = Finding::Migrates;
+    let mut finding = old_mount(peers)?.map_or(Finding::Migrates, Finding::StillRuns);
     for ((role, name, address), answer) in members.iter().zip(join_all(greetings).await) {
         let Err(ConnectError::OtherLevels { theirs, .. }) = answer else { continue };
         // The lowest level that a monitor accepts is its cluster's level.

@@ -61,7 +61,7 @@ impl fmt::Display for Fault {
         match self {
             Self::OtherContent => f.write_str("the stored content differs"),
             Self::Missing => f.write_str("missing"),
-            Self::Header => f.write_str("damaged header"),
+            Self::Header => f.write_str("its file is missing, too short or has a damaged header"),
             Self::Blocks(blocks) => write!(f, "damaged blocks {blocks:?}"),
             Self::Repaired(fault) => write!(f, "{fault}, since repaired or deleted"),
             Self::Disk => {

@@ -76,7 +76,7 @@ fn silent_agent(machine: &Machine<'_>) -> Option<Reason> {
     let up = servers.chain(monitors).filter(|(_, state)| *state == ServerState::Up);
     let up = Vec::from_iter(up.map(|(name, _)| name));
     let text = format!(
-        "the agent of {} does not answer, so processes that die on {} are not restarted; start the agent there (systemctl start okapifs-agent, or okapifs up DIR)",
+        "the agent of {} does not answer, so processes that die on {} are not restarted; start the agent there (systemctl start okapifs-agent, or okapifs up DIR). If it still runs the previous release, end it first",
         listed(&up),
         machine.name
     );
