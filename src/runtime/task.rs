@@ -85,7 +85,7 @@ impl<T: Send + 'static> JoinSet<T> {
         Self(tokio::task::JoinSet::new())
     }
 
-    pub(crate) fn spawn(&mut self, work: impl Future<Output = T> + Send + 'static) {
+    pub fn spawn(&mut self, work: impl Future<Output = T> + Send + 'static) {
         self.0.spawn(owned(work.boxed()));
     }
 }
