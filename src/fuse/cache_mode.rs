@@ -22,6 +22,7 @@
 //! The table also records the file size that the kernel is certain to know ([`super::file_size`]).
 
 use bincode::{Decode, Encode};
+use std::fmt;
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -91,9 +92,16 @@ struct OpenHandle {
     caching: Caching,
 }
 
-#[derive(Debug, Encode, Decode)]
+#[derive(Encode, Decode)]
 struct HandleRow(Ino, OpenHandle);
 tables!(CacheModes: u64 => HandleRow);
+
+/// The fingerprint of a journal's table includes this text, and is that of a plain pair.
+impl fmt::Debug for HandleRow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        (&self.0, &self.1).fmt(f)
+    }
+}
 
 impl OpenFiles {
     pub(super) fn new(journal: &Journal) -> Self {

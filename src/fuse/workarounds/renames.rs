@@ -18,6 +18,7 @@
 //!
 //! Delete this when the kernel sends every rename, even between two names of one inode.
 
+use std::fmt;
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
@@ -41,8 +42,15 @@ const RECENT_SECONDS: i64 = 10 * 60;
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The source and the target of a rename.
-#[derive(Clone, PartialEq, Debug, Encode, Decode)]
+#[derive(Clone, PartialEq, Encode, Decode)]
 pub(crate) struct Names(NameKey, NameKey);
+
+/// The fingerprint of a journal's table includes this text, and is that of a plain pair.
+impl fmt::Debug for Names {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        (&self.0, &self.1).fmt(f)
+    }
+}
 
 /// The names of each thread whose rename has lost a race.
 pub(crate) struct LostRenames(pub(crate) Mutex<JournaledMap<Names>>);
