@@ -4,7 +4,7 @@ use std::fs;
 
 use okapifs_protocol::types::Ino;
 use okapifs_protocol::wire::activity::ProcessState;
-use okapifs_runtime::system::proc::{self, Stat};
+use okapifs_runtime::system::proc;
 
 /// Describes a process if it has the inode open. Otherwise its ID may have been reused, or may be
 /// from another PID namespace. Nothing that this reads waits for a mount.
@@ -12,10 +12,11 @@ pub(super) fn describe(pid: u32, ino: Ino) -> Option<ProcessState> {
     let (dir, numbers) = (proc::dir(pid), [ino.0, ino.narrow()]);
     let files = fs::read_dir(dir.join("fdinfo")).ok()?.flatten();
     let details = files.flat_map(|file| fs::read_to_string(file.path()));
-    let mut open = details.filter_map(|text| proc::field(&text, "ino")?.trim().parse::<u64>().ok());
+    let mut open = details.filter_map(|text| {
+        text.lines().find_map(|line| line.strip_prefix("ino:")?.trim().parse::<u64>().ok())
+    });
     open.find(|number| numbers.contains(number))?;
-    let uid = proc::field(&proc::status(pid)?, "Uid")?.split_whitespace().last()?.parse().ok()?;
-    Some(ProcessState::Running { name: Stat::read(&dir)?.name, uid })
+    Some(ProcessState::Running { name: proc::stat(&dir)?.comm, uid: proc::status(pid)?.fuid })
 }
 
 #[cfg(test)]

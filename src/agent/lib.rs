@@ -15,7 +15,7 @@
 //!
 //! # Modules
 //!
-//! * [`plan`] is the pure logic that decides from events and the time. [`backoff`] computes the
+//! * [`plan`] is the pure logic that decides from events and the time. [`restarts`] computes the
 //!   delays, and [`stages`] the order.
 //! * `supervisor` carries out the decisions. It is a single task that owns the plan and receives
 //!   all events.
@@ -32,7 +32,6 @@
 //! The caller knows the node's directory, and tells the agent which units the node has and how to
 //! start each: see [`Node`] and [`Site`].
 
-pub mod backoff;
 pub mod daemon;
 mod heartbeats;
 mod holders;
@@ -44,6 +43,7 @@ mod pidfd;
 pub mod plan;
 mod probes;
 pub mod processes;
+pub mod restarts;
 mod run;
 mod service;
 pub mod stages;

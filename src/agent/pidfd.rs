@@ -5,12 +5,13 @@
 //! the parent.
 
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
+use rustix::io::Errno;
+use rustix::process::{PidfdFlags, pidfd_open};
 use tokio::io::unix::AsyncFd;
 
-use super::processes::Running;
+use super::processes::{Running, pid};
 
 /// The polling interval if no pidfd is available.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -27,8 +28,8 @@ pub(super) async fn ended(process: &Running) {
 
 /// Fails when there are no descriptors left, or the kernel is older than 5.3.
 async fn readable(process: &Running) -> io::Result<()> {
-    let descriptor = match open(process.pid) {
-        Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(()),
+    let descriptor = match pidfd_open(pid(process.pid)?, PidfdFlags::empty()) {
+        Err(Errno::SRCH) => return Ok(()),
         opened => opened?,
     };
     // The descriptor refers to the process that has this PID now, which may be a different one.
@@ -39,17 +40,6 @@ async fn readable(process: &Running) -> io::Result<()> {
     // `AsyncFd`, in this function.
     let readable = unsafe { AsyncFd::register(descriptor) }?;
     readable.readable().await.map(drop)
-}
-
-fn open(pid: u32) -> io::Result<OwnedFd> {
-    // SAFETY: pidfd_open(2) takes two numbers and touches no memory of ours.
-    let result = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
-    if result < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    let descriptor = RawFd::try_from(result).map_err(io::Error::other)?;
-    // SAFETY: the kernel has just created the descriptor for us, so nothing else closes it.
-    Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
 }
 
 #[cfg(test)]

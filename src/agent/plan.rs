@@ -6,7 +6,7 @@
 //! Take server-2. After it is started, its process exists but is not ready until it has read its
 //! directory. From then on the agent probes it every second. If the server is killed, the agent
 //! restarts it at once, or after a growing delay if that happens often
-//! ([`backoff`](super::backoff)). If the server hangs, the process exists but does not respond. To
+//! ([`restarts`](super::restarts)). If the server hangs, the process exists but does not respond. To
 //! its callers that looks the same as a crash, so after ten seconds of silence the agent kills it
 //! and restarts it in the same way.
 //!
@@ -45,7 +45,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::backoff::Backoff;
+use super::restarts::Failures;
 use super::stages::{Role, Unit};
 use okapifs_protocol::wire::agent::{Outcome, UnitState};
 
@@ -123,7 +123,7 @@ struct Machine {
     is_in_order: bool,
     /// False if the unit should no longer run. Its process may continue until it exits by itself.
     is_wanted: bool,
-    backoff: Backoff,
+    failures: Failures,
 }
 
 #[derive(Debug)]
@@ -164,7 +164,7 @@ impl Plan {
                 state: State::Due { at: now },
                 is_in_order: true,
                 is_wanted: true,
-                backoff: Backoff::default(),
+                failures: Failures::default(),
             });
         }
     }
@@ -231,7 +231,7 @@ impl Plan {
             State::Starting(_) => return Outcome::Already(machine.start),
             State::Killed { .. } => return Outcome::Already(next),
             // A unit that keeps failing is retried after its delay, regardless of requests.
-            State::Due { .. } if machine.backoff.is_failing() => return Outcome::Already(next),
+            State::Due { .. } if machine.failures.is_failing() => return Outcome::Already(next),
             State::Up(_) => {
                 self.actions.push(Action::Kill(unit.clone()));
                 machine.state = State::Killed { by_request: true };
@@ -246,11 +246,11 @@ impl Plan {
         Outcome::Started(next)
     }
 
-    /// Clears all backoffs and makes every stopped unit due now, because an administrator has
+    /// Clears all failures and makes every stopped unit due now, because an administrator has
     /// intervened.
     pub(crate) fn refresh(&mut self, now: Duration) {
         for machine in self.units.values_mut() {
-            machine.backoff.clear();
+            machine.failures.clear();
             machine.is_in_order |= matches!(machine.state, State::Ended);
             if let State::Due { .. } | State::Ended = machine.state {
                 machine.state = State::Due { at: now };
@@ -271,7 +271,7 @@ impl Plan {
             self.actions.push(Action::Start { unit, start: machine.start });
         }
         for (unit, machine) in &mut self.units {
-            machine.backoff.forget(now);
+            machine.failures.forget(now);
             let (State::Starting(liveness) | State::Up(liveness)) = machine.state else { continue };
             if self.policy == Policy::Restart && liveness.has_hung(now) {
                 machine.state = State::Killed { by_request: false };
@@ -303,7 +303,7 @@ impl Plan {
     /// failures.
     pub(crate) fn units(&self) -> impl Iterator<Item = (&Unit, UnitState, u64, usize)> {
         self.units.iter().map(|(unit, machine)| {
-            (unit, machine.state.for_others(), machine.start, machine.backoff.count())
+            (unit, machine.state.for_others(), machine.start, machine.failures.count())
         })
     }
 
@@ -312,14 +312,14 @@ impl Plan {
     pub(crate) fn retire(&mut self, unit: &Unit) -> bool {
         let idle = self.units.get_mut(unit).filter(|machine| !machine.has_process());
         idle.is_some_and(|machine| {
-            machine.backoff.clear();
+            machine.failures.clear();
             !matches!(std::mem::replace(&mut machine.state, State::Retired), State::Retired)
         })
     }
 
     /// Returns true if the unit has failed so often that an administrator should investigate.
     pub(crate) fn is_failing(&self, unit: &Unit) -> bool {
-        self.units.get(unit).is_some_and(|machine| machine.backoff.is_failing())
+        self.units.get(unit).is_some_and(|machine| machine.failures.is_failing())
     }
 
     /// Returns when the unit will be started, if it is waiting for a start.
@@ -367,11 +367,11 @@ impl Machine {
 
     fn is_settled(&self) -> bool {
         matches!(self.state, State::Up(_) | State::Ended | State::Retired)
-            || self.backoff.count() > 0
+            || self.failures.count() > 0
     }
 
     fn fail(&mut self, policy: Policy, now: Duration, random: u64) {
-        let pause = self.backoff.failed(now, random);
+        let pause = self.failures.failed(now, random);
         self.state = match (policy, &self.state) {
             (_, State::Killed { by_request: true }) => State::Due { at: now },
             (Policy::Restart, _) => State::Due { at: now + pause },

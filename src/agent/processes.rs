@@ -30,7 +30,10 @@ use serde::{Deserialize, Serialize};
 use super::logs::last_line;
 use okapifs_runtime::system::files::remove_if_exists;
 use okapifs_runtime::system::lock::{BirthLock, LockError, PID_BYTES_MAX, RunLock};
-use okapifs_runtime::system::proc::{self, Stat};
+use okapifs_runtime::system::proc;
+use procfs::process::Stat;
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process};
 
 /// The polling interval while waiting for a process to change state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -161,14 +164,14 @@ impl Running {
     /// Returns true if the process is running and not exiting. A killed process keeps its locks and
     /// ports while the kernel frees its memory, so this waits up to 10 s for such a process to end.
     pub fn goes_on(&self) -> bool {
-        let is_ending = live_stat(self.pid).is_some_and(|stat| stat.is_exiting);
+        let is_ending = live_stat(self.pid).is_some_and(|stat| proc::is_exiting(&stat));
         self.is_alive() && !(is_ending && self.wait_dead(Duration::from_secs(10)))
     }
 
     /// Returns true if its main thread has certainly exited. Other threads may be stuck in the
     /// kernel.
     pub fn is_zombie(&self) -> bool {
-        Stat::read(&proc::dir(self.pid)).is_some_and(|stat| stat.is_dead())
+        proc::stat(&proc::dir(self.pid)).is_some_and(|stat| proc::is_dead(&stat))
     }
 
     /// Returns true if the process is alive but stopped (SIGSTOP).
@@ -193,13 +196,13 @@ impl Running {
         if !self.is_alive() {
             return Ok(Stopped::WasDead);
         }
-        self.signal(libc::SIGTERM)?;
+        self.signal(Signal::TERM)?;
         // A stopped process would not handle SIGTERM.
-        self.signal(libc::SIGCONT)?;
+        self.signal(Signal::CONT)?;
         if self.wait_dead(grace) {
             return Ok(Stopped::Cleanly);
         }
-        self.signal(libc::SIGKILL)?;
+        self.signal(Signal::KILL)?;
         self.wait_dead(Duration::from_secs(5));
         Ok(Stopped::Killed)
     }
@@ -217,17 +220,13 @@ impl Running {
     }
 
     /// Sends a signal, if it is still the same process.
-    pub fn signal(&self, signal: i32) -> io::Result<()> {
+    pub fn signal(&self, signal: Signal) -> io::Result<()> {
         if !self.is_alive() {
             return Ok(());
         }
-        let pid = i32::try_from(self.pid).map_err(io::Error::other)?;
-        // SAFETY: kill(2) takes two numbers and touches no memory of ours.
-        let result = unsafe { libc::kill(pid, signal) };
-        match io::Error::last_os_error() {
-            _ if result == 0 => Ok(()),
-            error if error.raw_os_error() == Some(libc::ESRCH) => Ok(()),
-            error => Err(error),
+        match kill_process(pid(self.pid)?, signal) {
+            Err(Errno::SRCH) => Ok(()),
+            sent => Ok(sent?),
         }
     }
 
@@ -517,7 +516,7 @@ pub fn in_own_session(command: &mut Command) {
     // child never leads a process group, so it cannot fail.
     unsafe {
         command.pre_exec(|| {
-            libc::setsid();
+            leave_session();
             Ok(())
         });
     }
@@ -528,13 +527,17 @@ pub fn leave_session() {
     rustix::process::setsid().ok();
 }
 
+pub(crate) fn pid(number: u32) -> io::Result<Pid> {
+    Ok(number.try_into().ok().and_then(Pid::from_raw).ok_or(Errno::INVAL)?)
+}
+
 /// Returns the start time of a live process, in clock ticks since boot.
 fn start_time(pid: u32) -> Option<u64> {
-    live_stat(pid).map(|stat| stat.started)
+    live_stat(pid).map(|stat| stat.starttime)
 }
 
 fn live_stat(pid: u32) -> Option<Stat> {
-    Stat::read(&proc::dir(pid)).filter(|stat| !stat.is_dead())
+    proc::stat(&proc::dir(pid)).filter(|stat| !proc::is_dead(stat))
 }
 
 #[cfg(test)]
@@ -623,11 +626,11 @@ mod tests {
         assert_eq!(names(dir.path()), ["server-1"]);
         let error = launch.start(2).expect_err("there is one").to_string();
         assert!(error.contains(&format!("process {}", child.id())), "{error}");
-        found.signal(libc::SIGSTOP).expect("ours");
+        found.signal(Signal::STOP).expect("ours");
         while !found.is_stopped() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        found.signal(libc::SIGKILL).expect("ours");
+        found.signal(Signal::KILL).expect("ours");
         child.wait().expect("our child");
         assert_eq!(launch.find(), None);
         launch.start(2).expect("free").kill().expect("ours");

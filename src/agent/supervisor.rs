@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::Child;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 
@@ -94,8 +95,8 @@ struct Process {
 /// `okapifs upgrade`, which restarts them one at a time.
 fn upgrade(unit: &Unit, running: &Running, program: &Path) {
     let signal = match unit.role {
-        Role::Mount => libc::SIGUSR2,
-        Role::Janitor | Role::Gui => libc::SIGTERM,
+        Role::Mount => Signal::USR2,
+        Role::Janitor | Role::Gui => Signal::TERM,
         Role::Monitor | Role::Server => return,
     };
     let (name, pid) = (&unit.name, running.pid);
@@ -343,7 +344,7 @@ impl Supervisor {
         let Some(process) = self.processes.get(unit) else { return };
         let pid = process.running.pid;
         log::warn!("{} (process {pid}) does not answer: it is killed", unit.name);
-        if let Err(error) = process.running.signal(libc::SIGKILL) {
+        if let Err(error) = process.running.signal(Signal::KILL) {
             log::error!("{} (process {pid}) cannot be killed: {error}", unit.name);
         }
     }

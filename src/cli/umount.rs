@@ -7,13 +7,14 @@
 //! is unreachable.
 
 use std::fs::File;
-use std::os::fd::AsRawFd;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use okapifs_fuse as fuse;
 use okapifs_mount::flush_status::{FlushWaiter, Occasion};
@@ -98,9 +99,5 @@ fn sync(mountpoint: &Path) -> anyhow::Result<()> {
 /// Moves this process, which must be single-threaded, into another mount namespace.
 fn enter(namespace: &Path) -> std::io::Result<()> {
     let namespace = File::open(namespace)?;
-    // SAFETY: setns(2) takes two numbers and touches no memory of ours.
-    match unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNS) } {
-        0 => Ok(()),
-        _ => Err(std::io::Error::last_os_error()),
-    }
+    Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?)
 }

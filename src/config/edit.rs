@@ -14,7 +14,7 @@ use okapifs_text::file;
 /// contains all of `learnt` is left alone, because its other entries may be about to join.
 pub fn learn_addresses(path: &Path, key: &str, learnt: &[String]) -> anyhow::Result<bool> {
     let changed = || {
-        replaced(&file::read_toml(path)?, key, learnt)
+        replaced(&file::read(path)?, key, learnt)
             .with_context(|| format!("{} cannot be changed", path.display()))
     };
     // Any user can hold the directory's lock, so only a real change waits for it.

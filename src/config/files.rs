@@ -38,7 +38,7 @@ pub trait ConfigFile: Serialize + DeserializeOwned {
     fn in_force(dir: &Path, flags: &[String]) -> anyhow::Result<(Self, Vec<Setting>)> {
         Self::load(dir)?;
         let path = dir.join(Self::NAME);
-        let text = file::read_toml(&path)?;
+        let text = file::read(&path)?;
         let environment = |variable: &str| std::env::var(variable).ok();
         let laid = overrides::lay_over(&text, Self::ROLE, Self::KEYS, environment, flags);
         let (table, settings) = laid.with_context(|| path.display().to_string())?;
@@ -49,7 +49,7 @@ pub trait ConfigFile: Serialize + DeserializeOwned {
     /// Loads the file from `dir`, without overrides.
     fn load(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join(Self::NAME);
-        let text = file::read_toml(&path)?;
+        let text = file::read(&path)?;
         toml::from_str(&text).map_err(|error| {
             let message = error.message();
             let before = error.span().map_or("", |span| &text[..span.start]);

@@ -52,7 +52,7 @@ impl MirrorsFile {
 
     /// Returns the entries that can still be read in a file with a syntax error.
     pub fn salvage(node: &Path) -> Self {
-        let text = file::read_toml(&node.join(Self::NAME)).unwrap_or_default();
+        let text = file::read(&node.join(Self::NAME)).unwrap_or_default();
         let lines = Vec::from_iter(text.lines());
         let parts = lines.split(|line| line.trim_start().starts_with("[[mirror]]"));
         Self { mirror: parts.filter_map(|part| part.join("\n").parse().ok()).collect() }

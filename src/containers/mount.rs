@@ -128,7 +128,7 @@ impl Mount {
             Running::read(&self.run_file()).filter(|it| it.is_outdated(&self.program))
         {
             log::info!("upgrading the mount of process {}", daemon.pid);
-            daemon.signal(libc::SIGUSR2)?;
+            daemon.signal(rustix::process::Signal::USR2)?;
         }
         Ok(())
     }

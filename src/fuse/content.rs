@@ -169,8 +169,7 @@ fn locked_page(written: Range<u64>, page_bytes: u64) -> Option<Range<u64>> {
 }
 
 fn page_bytes() -> u64 {
-    // SAFETY: the call takes a number, and touches no memory.
-    unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.unsigned_abs()
+    rustix::param::page_size() as u64
 }
 
 #[cfg(test)]

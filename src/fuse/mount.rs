@@ -28,8 +28,8 @@ use fuser::Session;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag,
-    fsconfig_set_string, fsmount, fsopen, move_mount,
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, UnmountFlags, fsconfig_create,
+    fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, move_mount,
 };
 use tokio::runtime::Handle;
 
@@ -41,7 +41,7 @@ use super::handover::{Resumption, Terms};
 use super::invalidate;
 use super::mount_state::Shared;
 use super::mountinfo;
-use super::mountpoint::{self, MountError, Place, SUBTYPE, Wanted, c_string, detach, umount2};
+use super::mountpoint::{self, MountError, Place, SUBTYPE, Wanted, detach, umount2};
 use super::nfs::NfsServer;
 use super::notify::Notifier;
 use super::translate::Numbers;
@@ -252,7 +252,7 @@ impl Mount {
         if !self.is_mounted()? {
             return Ok(Unmounted::Now);
         }
-        match umount2(&self.mountpoint, 0) {
+        match umount2(&self.mountpoint, UnmountFlags::empty()) {
             Ok(()) => Ok(Unmounted::Now),
             Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
                 detach(&self.mountpoint).map(|()| Unmounted::WhenClosed)
@@ -565,14 +565,11 @@ fn look_at(path: &Path) -> io::Result<File> {
 /// Detaches the mount from the directory tree, if it is still attached. Its open files keep
 /// working.
 fn take_off(root: &File) -> io::Result<()> {
-    let path = c_string(format!("/proc/self/fd/{}", root.as_raw_fd()).as_bytes())?;
-    // SAFETY: the string ends with a zero byte and outlives the call.
-    let result = unsafe { libc::umount2(path.as_ptr(), libc::MNT_DETACH) };
-    match io::Error::last_os_error() {
-        _ if result == 0 => Ok(()),
+    let path = format!("/proc/self/fd/{}", root.as_raw_fd());
+    match rustix::mount::unmount(path, UnmountFlags::DETACH) {
         // Another process has already unmounted it.
-        error if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
-        error => Err(error),
+        Err(rustix::io::Errno::INVAL) => Ok(()),
+        detached => Ok(detached?),
     }
 }
 
@@ -582,8 +579,8 @@ fn take_off(root: &File) -> io::Result<()> {
 /// The error from umount(2). A mount that is in use gives EBUSY unless `lazy` is set, in which case
 /// programs keep their open files.
 pub fn unmount(path: &Path, force: bool, lazy: bool) -> io::Result<()> {
-    let flag = |wanted, flag| if wanted { flag } else { 0 };
-    umount2(path, flag(force, libc::MNT_FORCE) | flag(lazy, libc::MNT_DETACH))
+    let flag = |wanted, flag| if wanted { flag } else { UnmountFlags::empty() };
+    umount2(path, flag(force, UnmountFlags::FORCE) | flag(lazy, UnmountFlags::DETACH))
 }
 
 /// Returns the device number, `MAJOR:MINOR`, of the filesystem visible at `path`, without sending

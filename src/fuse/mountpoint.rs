@@ -1,9 +1,8 @@
 //! Checks whether a mountpoint is usable, and defines the errors that tell the user what to do if
 //! not.
 
-use std::ffi::CString;
+use rustix::mount::UnmountFlags;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use super::mountinfo::{self, FSTYPE};
@@ -222,31 +221,17 @@ fn take_dead_away(path: &Path) -> Result<(), MountError> {
 
 /// Takes the mount out of the directory tree even if it is in use.
 pub(super) fn detach(mountpoint: &Path) -> io::Result<()> {
-    umount2(mountpoint, libc::MNT_DETACH)
+    umount2(mountpoint, UnmountFlags::DETACH)
 }
 
-pub(super) fn umount2(mountpoint: &Path, flags: libc::c_int) -> io::Result<()> {
-    let target = c_string(mountpoint.as_os_str().as_bytes())?;
-    // SAFETY: the string ends with a zero byte and outlives the call.
-    let result = unsafe { libc::umount2(target.as_ptr(), flags | libc::UMOUNT_NOFOLLOW) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-pub(super) fn c_string(bytes: &[u8]) -> io::Result<CString> {
-    Ok(CString::new(bytes)?)
+pub(super) fn umount2(mountpoint: &Path, flags: UnmountFlags) -> io::Result<()> {
+    Ok(rustix::mount::unmount(mountpoint, flags | UnmountFlags::NOFOLLOW)?)
 }
 
 /// Makes the kernel send a request to the daemon of the mount at `path`. It uses `statfs`, which is
 /// never cached, whereas a `stat` of the root may be.
 fn ask(path: &Path) -> io::Result<()> {
-    let path = c_string(path.as_os_str().as_bytes())?;
-    // SAFETY: all zeros is a valid `statfs` value.
-    let mut told: libc::statfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the path ends with a zero byte and `told` is valid for writing the result.
-    match unsafe { libc::statfs(path.as_ptr(), &raw mut told) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
+    Ok(rustix::fs::statfs(path).map(drop)?)
 }
 
 fn unusable(path: &Path, source: io::Error) -> MountError {

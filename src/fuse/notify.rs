@@ -21,8 +21,6 @@ use fuser::INodeNo;
 const FUSE_NOTIFY_INVAL_INODE: u32 = 2;
 const FUSE_NOTIFY_INVAL_ENTRY: u32 = 3;
 const FUSE_NOTIFY_STORE: u32 = 4;
-const FUSE_NOTIFY_RESEND: u32 = 7;
-const FUSE_NOTIFY_PRUNE: u32 = 9;
 
 /// Sends notifications on one FUSE connection.
 pub(super) struct Notifier {
@@ -105,7 +103,7 @@ impl Notifier {
     /// Makes the kernel queue all unanswered requests again (Linux 6.9). Returns false if the
     /// kernel does not support this.
     pub(super) fn resend(&self) -> io::Result<bool> {
-        self.write_unless(libc::EINVAL, &message(FUSE_NOTIFY_RESEND, &[], &[], 0))
+        is_supported(self.session().resend())
     }
 
     /// Answers a request with EIO. Returns false if it is not outstanding.
@@ -132,13 +130,17 @@ impl Notifier {
     /// Makes the kernel forget any of these inodes that only cached names refer to (Linux 6.18).
     /// Returns false if the kernel does not support this.
     pub(super) fn prune(&self, nodes: &[INodeNo]) -> io::Result<bool> {
-        let count = u32::try_from(nodes.len()).map_err(io::Error::other)?;
-        let mut told = message(FUSE_NOTIFY_PRUNE, &[], &[count, 0, 0, 0], 8 * nodes.len());
-        told.extend(nodes.iter().flat_map(|node| node.0.to_ne_bytes()));
-        match self.write_unless(libc::EINVAL, &told) {
+        match self.session().prune(nodes) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-            written => written,
+            sent => is_supported(sent),
         }
+    }
+}
+
+fn is_supported(sent: io::Result<()>) -> io::Result<bool> {
+    match sent {
+        Err(error) if error.raw_os_error() == Some(libc::ENOTSUP) => Ok(false),
+        sent => sent.map(|()| true),
     }
 }
 

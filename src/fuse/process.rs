@@ -9,7 +9,8 @@
 //! A thread that has handled the signal and is exiting has no pending signals. `/proc/PID/stat`
 //! shows that it is exiting, and its exit code.
 
-use okapifs_runtime::system::proc::{self, Stat, field, mask, signal_bit};
+use okapifs_runtime::system::proc::{self, signal_bit};
+use procfs::process::{Stat, Status};
 
 /// The expected fate of a waiting thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,12 +36,12 @@ pub(super) fn fate(thread: u32) -> Fate {
 
 /// Returns a thread's fate if it is exiting.
 fn exit(thread: u32) -> Option<Fate> {
-    exit_of(&Stat::read(&proc::dir(thread))?)
+    exit_of(&proc::stat(&proc::dir(thread))?)
 }
 
 fn exit_of(stat: &Stat) -> Option<Fate> {
-    let was_killed = libc::WIFSIGNALED(stat.exit_status);
-    stat.is_exiting.then_some(if was_killed { Fate::Dies } else { Fate::Exits })
+    let was_killed = libc::WIFSIGNALED(stat.exit_code?);
+    proc::is_exiting(stat).then_some(if was_killed { Fate::Dies } else { Fate::Exits })
 }
 
 /// Signals whose default action is to end the process with a core dump.
@@ -57,17 +58,13 @@ const DUMPING: [i32; 10] = [
     libc::SIGSYS,
 ];
 
-fn fate_of(status: &str) -> Fate {
-    let [Some(own), Some(shared), Some(blocked), Some(ignored), Some(caught)] =
-        ["SigPnd", "ShdPnd", "SigBlk", "SigIgn", "SigCgt"].map(|name| mask(status, name))
-    else {
-        return Fate::Unknown;
-    };
-    let pending = own | shared;
+fn fate_of(status: &Status) -> Fate {
+    let pending = status.sigpnd | status.shdpnd;
     let dumping = DUMPING.iter().fold(0, |all, signal| all | signal_bit(*signal));
     // A debugger may suppress a signal before it is delivered.
-    let is_traced = field(status, "TracerPid").is_some_and(|tracer| tracer != "0");
-    let dumps = pending & !blocked & !ignored & !caught & dumping != 0 && !is_traced;
+    let is_traced = status.tracerpid != 0;
+    let dumps =
+        pending & !(status.sigblk | status.sigign | status.sigcgt) & dumping != 0 && !is_traced;
     if pending & signal_bit(libc::SIGKILL) != 0 || dumps { Fate::Dies } else { Fate::Lives }
 }
 
@@ -77,13 +74,12 @@ mod tests {
 
     /// Builds a status with these signal sets: pending for the thread, pending for the process,
     /// blocked, ignored and caught.
-    fn status(tracer: u32, sets: [&[i32]; 5]) -> String {
+    fn status(tracer: i32, sets: [&[i32]; 5]) -> Status {
         let sets = sets.map(|set| set.iter().fold(0, |all, signal| all | signal_bit(*signal)));
-        let [own, shared, blocked, ignored, caught] = sets;
-        format!(
-            "Name:\tcat\nTracerPid:\t{tracer}\nThreads:\t1\nSigQ:\t0/6\nSigPnd:\t{own:016x}\nShdPnd:\t\
-             {shared:016x}\nSigBlk:\t{blocked:016x}\nSigIgn:\t{ignored:016x}\nSigCgt:\t{caught:016x}\n"
-        )
+        let mut status = proc::status("self").unwrap();
+        [status.sigpnd, status.shdpnd, status.sigblk, status.sigign, status.sigcgt] = sets;
+        status.tracerpid = tracer;
+        status
     }
 
     #[test]
@@ -114,8 +110,9 @@ mod tests {
     #[test]
     fn an_exiting_process_is_recognized_from_its_stat_line() {
         let stat = |flags: u32, code: i32| {
-            let zeros = "0 ".repeat(42);
-            exit_of(&Stat::parse(&format!("7 (a) D 1 7 7 0 -1 {flags} {zeros}{code}\n")).unwrap())
+            let mut stat = proc::stat(&proc::dir("self")).unwrap();
+            (stat.flags, stat.exit_code) = (flags, Some(code));
+            exit_of(&stat)
         };
         assert_eq!(stat(0x40_0000, 0), None);
         assert_eq!(stat(0x40_0004, 0), Some(Fate::Exits));
@@ -126,7 +123,6 @@ mod tests {
 
     #[test]
     fn the_fate_of_an_invisible_process_is_unknown() {
-        assert_eq!(fate_of("Name:\tcat\n"), Fate::Unknown);
         assert_eq!(fate(0), Fate::Unknown);
         assert_eq!(fate(u32::MAX), Fate::Unknown);
         assert_eq!(fate(std::process::id()), Fate::Lives);

@@ -9,7 +9,7 @@ use rustix::time::{ClockId, clock_gettime};
 use super::watch::Watch;
 use okapifs_client::activity::{Programs, WaitingCall};
 use okapifs_protocol::wire::activity::{Process, ProcessState};
-use okapifs_runtime::system::proc::{self, Stat};
+use okapifs_runtime::system::proc;
 
 /// `USER_HZ`, the unit of the times in `/proc`.
 const TICKS_PER_SECOND: u64 = 100;
@@ -26,13 +26,12 @@ impl Programs for Watch {
 
 fn running(thread: u32, age: Duration) -> Option<Process> {
     let status = proc::status(thread)?;
-    let number = |name: &str| proc::field(&status, name)?.split_whitespace().last()?.parse().ok();
-    let (pid, uid): (u32, u32) = (number("Tgid")?, number("Uid")?);
-    let stat = Stat::read(&proc::dir(pid))?;
+    let (pid, uid) = (status.tgid.cast_unsigned(), status.fuid);
+    let stat = proc::stat(&proc::dir(pid))?;
     let uptime = clock_gettime(ClockId::Boottime).tv_sec.cast_unsigned();
-    let has_reused_id = stat.started / TICKS_PER_SECOND + age.as_secs() > uptime + 1;
-    let has_ended = has_reused_id || stat.is_dead() && number("Threads")? == 1;
-    (!has_ended).then_some(Process { pid, state: ProcessState::Running { name: stat.name, uid } })
+    let has_reused_id = stat.starttime / TICKS_PER_SECOND + age.as_secs() > uptime + 1;
+    let has_ended = has_reused_id || proc::is_dead(&stat) && status.threads == 1;
+    (!has_ended).then_some(Process { pid, state: ProcessState::Running { name: stat.comm, uid } })
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 use std::fs;
 
 use okapifs_runtime::system::proc;
+use procfs::process::Status;
 
 /// CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH.
 const READS_EVERYTHING: u64 = 0b110;
@@ -28,21 +29,14 @@ impl Thread {
     /// Returns `None` if the thread is not visible to this process, or belongs to the kernel. A
     /// thread of the NFS server acts for a user, but `/proc` shows it as root.
     pub(super) fn of(id: u32) -> Option<Self> {
-        Self::parse(id, &proc::status(id)?)
+        Self::new(id, proc::status(id)?)
     }
 
-    fn parse(id: u32, status: &str) -> Option<Self> {
-        let field = |name: &str| proc::field(status, name);
-        let numbers =
-            |name: &str| Some(field(name)?.split_whitespace().flat_map(str::parse::<u32>));
+    fn new(id: u32, status: Status) -> Option<Self> {
         // Only a thread in user space has memory of its own.
-        field("VmSize")?;
-        Some(Self {
-            uid: numbers("Uid")?.last()?,
-            groups: numbers("Gid")?.last().into_iter().chain(numbers("Groups")?).collect(),
-            capabilities: proc::mask(status, "CapEff")?,
-            id,
-        })
+        status.vmsize?;
+        let groups = std::iter::once(status.fgid).chain(status.groups).collect();
+        Some(Self { uid: status.fuid, groups, capabilities: status.capeff, id })
     }
 
     /// Returns true if it may read every file, like a backup program with a capability.
@@ -95,10 +89,11 @@ mod tests {
 
     #[test]
     fn a_thread_has_its_filesystem_ids_unless_it_is_the_kernels() {
-        let status =
-            "Name:\tsh\nUid:\t0\t0\t0\t5\nGid:\t0\t0\t0\t7\nGroups:\t4 70010 \nCapEff:\t0a\n";
-        assert_eq!(Thread::parse(1, status), None);
+        let mut status = proc::status("self").unwrap();
+        (status.fuid, status.fgid, status.groups, status.capeff) = (5, 7, vec![4, 70_010], 10);
         let thread = Thread { uid: 5, groups: vec![7, 4, 70_010], capabilities: 10, id: 1 };
-        assert_eq!(Thread::parse(1, &format!("{status}VmSize:\t4 kB\n")), Some(thread));
+        assert_eq!(Thread::new(1, status.clone()), Some(thread));
+        status.vmsize = None;
+        assert_eq!(Thread::new(1, status), None);
     }
 }

@@ -17,8 +17,8 @@ use anyhow::{Context, ensure};
 use super::background;
 use super::flush_status::is_daemon_stuck;
 use super::lifeline::{Descriptors, Partner, THIS_PROGRAM};
-use okapifs_agent::backoff;
 use okapifs_agent::processes::{RenamedFiles, pass_birth_lock};
+use okapifs_agent::restarts;
 use okapifs_client::fs::park;
 use okapifs_client::journal::{Duty, Journal};
 use okapifs_fuse as fuse;
@@ -166,9 +166,9 @@ fn reclaim_name(orders: &Orders, pid: u32) -> anyhow::Result<()> {
 /// Mounts again, unless the dead mount has been unmounted or replaced in the meantime. The keeper
 /// does not access a replacement, because that would keep others from unmounting it.
 fn mount_again(connection: &fuse::Connection, orders: &Orders) -> anyhow::Result<()> {
-    let (at, mut attempts) = (&orders.at, 0);
+    let (at, mut backoff) = (&orders.at, restarts::DELAYS);
     while connection.cut()? {
-        thread::sleep(backoff::delay(attempts));
+        thread::sleep(backoff.take());
         if !connection.cut()? || !fuse::is_dead(at) {
             break;
         }
@@ -181,7 +181,6 @@ fn mount_again(connection: &fuse::Connection, orders: &Orders) -> anyhow::Result
             Ok(()) => break,
             Err(error) => log::error!("{} is not mounted: {error:#}", at.display()),
         }
-        attempts += 1;
     }
     Ok(())
 }

@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use tokio::sync::oneshot;
 
-use okapifs_agent::backoff::Backoff;
 use okapifs_agent::processes::in_own_session;
+use okapifs_agent::restarts::Failures;
 use okapifs_config::{ConfigFile, ServerFile};
 use okapifs_runtime::random::{Random, SystemRandom};
 use okapifs_runtime::system::lock::RunLock;
@@ -130,14 +130,14 @@ struct Supervisor {
 impl Supervisor {
     fn run(mut self, told: &mpsc::Receiver<Order>) {
         let (mut keeps, since) = (true, Instant::now());
-        let (mut backoff, mut not_before) = (Backoff::default(), Duration::ZERO);
+        let (mut failures, mut not_before) = (Failures::default(), Duration::ZERO);
         loop {
             if keeps
                 && since.elapsed() >= not_before
                 && let Err(error) = self.look()
             {
                 log::error!("the lent server does not run: {error:#}");
-                not_before = since.elapsed() + backoff.failed(since.elapsed(), SystemRandom.u64());
+                not_before = since.elapsed() + failures.failed(since.elapsed(), SystemRandom.u64());
             }
             match told.recv_timeout(LOOK_INTERVAL) {
                 Ok(Order::Keep) => keeps = true,

@@ -191,7 +191,7 @@ impl Serving<'_> {
 /// Passes on a request to end that came during the handover.
 fn pass_on(successor: u32, is_asked_to_end: bool) -> anyhow::Result<()> {
     if is_asked_to_end {
-        Running::unready(successor).signal(libc::SIGTERM)?;
+        Running::unready(successor).signal(rustix::process::Signal::TERM)?;
     }
     Ok(())
 }

@@ -88,7 +88,7 @@ impl Stage {
         if !process.address.is_empty() {
             return Self::Ready;
         }
-        let read = proc::bytes_read(process.pid).unwrap_or(0);
+        let read = proc::io(&proc::dir(process.pid)).map_or(0, |io| io.rchar);
         Self::Loading { mib: (read + spooled_bytes(&dir.join("raft"))) >> 20 }
     }
 }

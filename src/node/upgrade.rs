@@ -70,7 +70,7 @@ pub fn run(dir: &NodeDir, on_scan: OnScan) -> anyhow::Result<()> {
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     for pid in pids.filter(|pid| is_outdated(*pid) && is_mount(*pid)) {
         print::line(format_args!("the mount of process {pid} is being upgraded"));
-        Running::unready(pid).signal(libc::SIGUSR2)?;
+        Running::unready(pid).signal(rustix::process::Signal::USR2)?;
     }
     if systemd::restart_plugin(is_outdated)? {
         print::line("restarted the volume plugin");
@@ -257,6 +257,5 @@ fn is_outdated(pid: u32) -> bool {
 
 /// Returns true if the process catches SIGUSR2. Only mounts do, and only once they are ready.
 fn is_mount(pid: u32) -> bool {
-    let caught = proc::status(pid).and_then(|status| proc::mask(&status, "SigCgt"));
-    caught.is_some_and(|caught| caught & proc::signal_bit(libc::SIGUSR2) != 0)
+    proc::status(pid).is_some_and(|status| status.sigcgt & proc::signal_bit(libc::SIGUSR2) != 0)
 }

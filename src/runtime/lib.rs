@@ -4,6 +4,7 @@
 //! interfaces in this crate. [`system`] has the real implementations, and [`sim`] has seeded
 //! simulations of them for tests. [`net`] connects the processes. Start reading at [`disk`].
 
+pub mod backoff;
 pub mod clock;
 pub mod disk;
 #[cfg(any(test, feature = "testing"))]

@@ -1,92 +1,80 @@
-//! Reading text files in the encodings that editors save them in.
-//!
-//! A key, a token or a configuration file may have passed through Notepad or PowerShell, which add
-//! a byte order mark or write UTF-16.
+//! Reads the small text files that people edit: keys, tokens and configuration.
 
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use zeroize::Zeroizing;
 
 /// No key, token or configuration file is longer. A device named by mistake may never end.
 const BYTES_MAX: usize = 256 << 10;
 
-/// Returns the text with `\n` as line ending. It may be a secret, so no copy stays in freed memory.
+/// Returns the text with `\n` as line ending. It may be a secret, so it is erased when dropped.
 pub fn read(path: &Path) -> anyhow::Result<Zeroizing<String>> {
     let mut bytes = Zeroizing::new(Vec::with_capacity(BYTES_MAX + 1));
     File::open(path)
         .and_then(|file| file.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
         .with_context(|| format!("{} cannot be read", path.display()))?;
     ensure!(bytes.len() <= BYTES_MAX, "{} is too large: name a small text file", path.display());
-    Ok(decode(&bytes))
-}
-
-/// Reads a TOML file. Lines pasted from a web page or a word processor have no-break spaces and
-/// curly quotes; they are replaced only if that turns an invalid file into a valid one.
-pub fn read_toml(path: &Path) -> anyhow::Result<String> {
-    let text = read(path)?;
-    let plain = text.replace(['\u{a0}', '\u{202f}'], " ").replace(['“', '”', '„'], "\"");
-    let is_valid = |text: &str| text.parse::<toml::Table>().is_ok();
-    Ok(if !is_valid(&text) && is_valid(&plain) { plain } else { text.to_string() })
-}
-
-fn decode(bytes: &[u8]) -> Zeroizing<String> {
-    let mut text = Zeroizing::new(String::with_capacity(2 * bytes.len()));
-    let mut previous = '\0';
-    let push = |c: char| {
-        match (previous, c) {
-            (_, '\u{feff}') | ('\r', '\n') => {}
-            (_, '\r') => text.push('\n'),
-            _ => text.push(c),
-        }
-        previous = c;
-    };
-    let pairs = bytes.as_chunks::<2>().0.iter();
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let decoded = char::decode_utf16(pairs.map(move |pair| unit(*pair)));
-        decoded.map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER))
-    };
-    match (bytes, str::from_utf8(bytes)) {
-        // Without a byte order mark, the zero byte of the first character shows the order.
-        ([0xff, 0xfe, ..] | [1..=255, 0, ..], _) => utf16(u16::from_le_bytes).for_each(push),
-        ([0xfe, 0xff, ..] | [0, 1..=255, ..], _) => utf16(u16::from_be_bytes).for_each(push),
-        (_, Ok(utf8)) => utf8.chars().for_each(push),
-        (latin1, Err(_)) => latin1.iter().copied().map(char::from).for_each(push),
+    // A byte order mark, which Notepad and PowerShell write, overrides UTF-8.
+    let (decoded, ..) = encoding_rs::UTF_8.decode(&bytes);
+    let text = with_newlines(&Zeroizing::new(decoded.into_owned()));
+    // UTF-16 without a byte order mark can be valid UTF-8, but it has zero bytes.
+    if let Some(at) = text.lines().position(|it| it.contains(['\0', char::REPLACEMENT_CHARACTER])) {
+        let (path, line) = (path.display(), at + 1);
+        bail!("{path}, line {line}: this is not UTF-8 text; save the file as UTF-8");
     }
-    text
+    Ok(text)
+}
+
+/// Unlike `str::replace`, this never grows its buffer, which would leave a copy in freed memory.
+fn with_newlines(text: &str) -> Zeroizing<String> {
+    let mut plain = Zeroizing::new(String::with_capacity(text.len()));
+    for (at, character) in text.char_indices() {
+        match character {
+            '\r' if text[at..].starts_with("\r\n") => {}
+            '\r' => plain.push('\n'),
+            _ => plain.push(character),
+        }
+    }
+    plain
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn every_usual_encoding_gives_the_same_text() {
-        let expected = "# Büro\na = 1\n";
-        for ending in ["\n", "\r\n", "\r"] {
-            for mark in ["", "\u{feff}"] {
-                let text = format!("{mark}{}", expected.replace('\n', ending));
-                let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-                let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-                for bytes in [text.as_bytes(), &little, &big] {
-                    assert_eq!(*decode(bytes), expected, "{bytes:?}");
-                }
-            }
-        }
-        assert_eq!(*decode(b"# B\xfcro\na = 1\n"), expected);
+    fn saved_as(bytes: &[u8]) -> anyhow::Result<Zeroizing<String>> {
+        let file = tempfile::NamedTempFile::new().expect("temporary file");
+        std::fs::write(file.path(), bytes).expect("written");
+        read(file.path())
+    }
+
+    fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(unit).collect()
     }
 
     #[test]
-    fn pasted_toml_is_repaired_and_valid_toml_is_left_alone() {
-        let file = tempfile::NamedTempFile::new().expect("temporary file");
-        let read = |text: &str| {
-            std::fs::write(file.path(), text).expect("written");
-            read_toml(file.path()).expect("read")
-        };
-        assert_eq!(read("at =\u{a0}“/mnt”"), "at = \"/mnt\"");
-        assert_eq!(read("at = \"/a\u{a0}b\""), "at = \"/a\u{a0}b\"");
+    fn every_declared_encoding_and_line_ending_gives_the_same_text() {
+        let expected = "# Büro\na = 1\n";
+        for ending in ["\n", "\r\n", "\r"] {
+            let text = expected.replace('\n', ending);
+            let marked = format!("\u{feff}{text}");
+            let [little, big] = [u16::to_le_bytes, u16::to_be_bytes].map(|it| utf16(&marked, it));
+            for bytes in [text.as_bytes(), marked.as_bytes(), &little, &big] {
+                assert_eq!(*saved_as(bytes).expect("read"), expected, "{bytes:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn any_other_encoding_is_refused_with_its_first_bad_line() {
+        let unmarked = utf16("a = 1\n", u16::to_le_bytes);
+        for (bytes, line) in [(&b"a = 1\r\n# B\xfcro\r\n"[..], 2), (&unmarked, 1)] {
+            let error = saved_as(bytes).expect_err("the encoding is unknown").to_string();
+            assert!(error.contains(&format!("line {line}: this is not UTF-8")), "{error}");
+        }
     }
 
     #[test]

@@ -109,7 +109,7 @@ impl Agent {
 /// Kills the unit's process, if it has one.
 fn kill(dir: &Path) {
     if let Some((running, _)) = super::super::processes::find(dir, "monitor-1") {
-        running.signal(libc::SIGKILL).expect("ours");
+        running.signal(rustix::process::Signal::KILL).expect("ours");
     }
 }
 

@@ -37,7 +37,8 @@ use okapifs_protocol::types::timing::{BUSY_RENEWAL_INTERVAL, CALL_TIMEOUT, OPERA
 use okapifs_protocol::types::{Incarnation, LeaseStamp, Levels, SessionId};
 use okapifs_protocol::wire;
 use okapifs_protocol::wire::metadata::{Attach, Notice, Refusal, Request, Response, SessionOpened};
-use okapifs_runtime::net::monitors::{MonitorLinks, Pause, Target};
+use okapifs_runtime::backoff::Backoff;
+use okapifs_runtime::net::monitors::{MonitorLinks, Target};
 use okapifs_runtime::net::rpc::{CallError, ConnectError};
 use okapifs_runtime::task;
 
@@ -128,7 +129,7 @@ impl MonitorLink {
         let mut targets = self.links.target();
         let mut number = 0;
         // Shared across targets, because each monitor refuses in turn while there is no leader.
-        let mut pause = Pause::for_election();
+        let mut pause = Backoff::ELECTION;
         loop {
             let target = targets.borrow_and_update().clone();
             self.served.send_if_modified(|served| served.take().is_some());
@@ -152,9 +153,9 @@ impl MonitorLink {
 
     /// Attaches the session to a target, and serves calls until one finds that it is no longer
     /// attached.
-    async fn serve(&self, target: Target, number: u64, pause: &mut Pause) {
+    async fn serve(&self, target: Target, number: u64, pause: &mut Backoff) {
         if self.attach(&target, pause).await {
-            *pause = Pause::for_election();
+            pause.reset();
             let mut served = self.served.subscribe();
             self.served.send_replace(Some(Served { target, number }));
             // This cannot fail, because `self` owns the sender.
@@ -181,7 +182,7 @@ impl MonitorLink {
     }
 
     /// Attaches the session to a target. Returns false if another monitor should be tried.
-    async fn attach(&self, target: &Target, pause: &mut Pause) -> bool {
+    async fn attach(&self, target: &Target, pause: &mut Backoff) -> bool {
         let Some(attach) = self.attach.get() else {
             return true;
         };
@@ -281,7 +282,7 @@ impl MonitorLink {
             _ => CALL_TIMEOUT,
         };
         let mut changes = self.served.subscribe();
-        let mut pause = Pause::for_election();
+        let mut pause = Backoff::ELECTION;
         loop {
             // The wait cannot fail, because `self` owns the sender.
             let served = changes.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());

@@ -25,6 +25,7 @@ use okapifs_protocol::types::limits::BLOCK;
 use okapifs_protocol::types::{Epoch, Incarnation, PlacementMap, ServerId, ServerState};
 use okapifs_protocol::wire;
 use okapifs_protocol::wire::shards::{Refusal, Request, Response, ShardId};
+use okapifs_runtime::backoff::Backoff;
 use okapifs_runtime::is_small;
 use okapifs_runtime::net::rpc::{CallError, Connection, Progress};
 
@@ -33,8 +34,7 @@ use okapifs_runtime::net::rpc::{CallError, Connection, Progress};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The timeout for a server that the monitors miss too. Each unreadable file may wait this long.
 const ABSENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
+const RECONNECTING: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 const PUT_TIMEOUT: Duration = Duration::from_secs(30);
 const GET_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -88,7 +88,7 @@ struct Call {
 
 struct Retry {
     not_before: Instant,
-    pause: Duration,
+    pause: Backoff,
 }
 
 impl ServerLinks {
@@ -202,7 +202,7 @@ async fn when_idle_for(time: Duration, connection: &Connection) {
 
 impl Server {
     fn new(id: ServerId, address: String, epoch: Epoch) -> Self {
-        let retry = Retry { not_before: Instant::now(), pause: RETRY_DELAY_MIN };
+        let retry = Retry { not_before: Instant::now(), pause: RECONNECTING };
         let retry = tokio::sync::Mutex::new(retry);
         Self { id, address, epoch, is_up: true.into(), connections: Default::default(), retry }
     }
@@ -232,13 +232,12 @@ impl Server {
             Ok((connection, _notices)) => {
                 let open = Open { connection, shown: Arc::default() };
                 *kept.lock() = Some(open.clone());
-                retry.pause = RETRY_DELAY_MIN;
+                retry.pause.reset();
                 Ok(open)
             }
             Err(error) => {
                 log::debug!("a storage server cannot be reached: {error}");
-                retry.not_before = Instant::now() + retry.pause;
-                retry.pause = (retry.pause * 2).min(RETRY_DELAY_MAX);
+                retry.not_before = Instant::now() + retry.pause.take();
                 Err(ShardError::Unreachable)
             }
         }

@@ -30,7 +30,7 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::connection::Connection;
-use okapifs_runtime::system::proc::{self, Stat};
+use okapifs_runtime::system::proc;
 
 /// The pause between two checks.
 const PAUSE: Duration = Duration::from_micros(20);
@@ -105,9 +105,9 @@ impl Reader {
     fn has_nothing(&self) -> bool {
         // The order matters: a thread that sleeps in read(2) for another reason, such as waiting
         // for memory, may already have a message.
-        let state = Stat::read(&self.0);
+        let state = proc::stat(&self.0);
         match (state, fs::read_to_string(self.0.join("syscall"))) {
-            (Some(Stat { state, .. }), Ok(call)) => state == 'S' && is_done(&call),
+            (Some(stat), Ok(call)) => stat.state == 'S' && is_done(&call),
             // The thread has exited.
             _ => !self.0.exists(),
         }
@@ -115,7 +115,7 @@ impl Reader {
 
     /// Returns how many times the thread has returned from read(2).
     fn reads(&self) -> u64 {
-        reads_of(&fs::read_to_string(self.0.join("io")).unwrap_or_default())
+        proc::io(&self.0).map_or(0, |io| io.syscr)
     }
 }
 
@@ -124,10 +124,6 @@ impl Reader {
 fn is_done(call: &str) -> bool {
     let number = call.split_ascii_whitespace().next().and_then(|number| number.parse().ok());
     matches!(number, Some(libc::SYS_read | libc::SYS_writev))
-}
-
-fn reads_of(io: &str) -> u64 {
-    proc::field(io, "syscr").and_then(|count| count.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]

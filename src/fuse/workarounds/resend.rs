@@ -15,7 +15,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::listening::READERS;
 use crate::mount_state::Shared;
-use okapifs_runtime::system::proc::{self, Stat};
+use okapifs_runtime::system::proc;
 
 /// A request that never had to wait has a number this close to the latest one.
 const NUMBERS_NEARBY: u64 = 100_000;
@@ -69,5 +69,5 @@ pub fn wait_for_dead_threads(pid: u32) {
 }
 
 fn may_act(thread: &Path) -> bool {
-    Stat::read(thread).is_some_and(|stat| stat.name.starts_with(READERS) || stat.state == 'R')
+    proc::stat(thread).is_some_and(|stat| stat.comm.starts_with(READERS) || stat.state == 'R')
 }

@@ -7,6 +7,7 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::ptr;
 
 use mimalloc::MiMalloc;
+use rustix::mm::{Advice, madvise, mlock, munmap};
 
 use okapifs_protocol::codec::buffers::{ALIGNMENT, map};
 
@@ -28,8 +29,7 @@ impl Allocator {
     /// thread's allocations over many of them, so half of the process's memory would be unused. If
     /// the call fails, the process merely uses more memory.
     pub fn refuse_huge_pages() {
-        // SAFETY: it sets a flag of this process, and takes no pointers.
-        unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
+        rustix::thread::disable_transparent_huge_pages(true).ok();
     }
 }
 
@@ -40,8 +40,8 @@ unsafe fn make_resident(block: *mut u8) {
     unsafe {
         block.write_bytes(0, FUSE_REQUEST_BYTES);
         // A fork would make the pages copy-on-write.
-        libc::madvise(block.cast(), FUSE_BUFFER_BYTES, libc::MADV_DONTFORK);
-        libc::mlock(block.cast(), FUSE_REQUEST_BYTES);
+        madvise(block.cast(), FUSE_BUFFER_BYTES, Advice::LinuxDontFork).ok();
+        mlock(block.cast(), FUSE_REQUEST_BYTES).ok();
     }
 }
 
@@ -76,7 +76,7 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         if is_mapped(layout.size(), layout.align()) {
             // SAFETY: it was mapped with this length, and its owner is giving it up.
-            unsafe { libc::munmap(block.cast(), layout.size()) };
+            unsafe { munmap(block.cast(), layout.size()) }.ok();
         } else {
             // SAFETY: the caller's promises are passed on.
             unsafe { MiMalloc.dealloc(block, layout) }

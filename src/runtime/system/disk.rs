@@ -13,13 +13,12 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
 use std::ops::Range;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::fs::{Advice, FsWord, SeekFrom, fadvise, fstatfs, seek};
+use rustix::fs::{Advice, FallocateFlags, FsWord, SeekFrom, fadvise, fallocate, fstatfs, seek};
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use crate::disk::{Access, DirItem, Disk, DiskFile, DiskSpace};
@@ -230,9 +229,9 @@ impl DiskFile for Opened {
     }
 
     fn preallocate(&self, length: u64) -> io::Result<()> {
-        match allocate(&self.cached, libc::FALLOC_FL_KEEP_SIZE, 0, length) {
-            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(()),
-            allocated => allocated,
+        match fallocate(&self.cached, FallocateFlags::KEEP_SIZE, 0, length) {
+            Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
+            allocated => Ok(allocated?),
         }
     }
 
@@ -243,12 +242,8 @@ impl DiskFile for Opened {
     }
 
     fn punch(&self, offset: u64, length: u64) -> io::Result<()> {
-        allocate(
-            &self.cached,
-            libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
-            offset,
-            length,
-        )
+        let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        Ok(fallocate(&self.cached, mode, offset, length)?)
     }
 }
 
@@ -266,16 +261,6 @@ fn next_data(file: &File, filesystem: FsWord, offset: u64) -> rustix::io::Result
     }
 }
 
-/// fallocate(2).
-fn allocate(file: &File, mode: libc::c_int, offset: u64, length: u64) -> io::Result<()> {
-    let (offset, length) = (signed(offset)?, signed(length)?);
-    // SAFETY: the descriptor is open; the call touches no memory of ours.
-    match unsafe { libc::fallocate(file.as_raw_fd(), mode, offset, length) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
-}
-
 /// Flushes a file's dirty pages, and drops its pages from `offset` on from the page cache.
 fn forget_pages(file: &File, offset: u64) -> io::Result<()> {
     if let Err(error) = file.sync_data() {
@@ -283,10 +268,6 @@ fn forget_pages(file: &File, offset: u64) -> io::Result<()> {
         log::warn!("the disk did not store all data written to a file: {error}");
     }
     Ok(fadvise(file, offset, None, Advice::DontNeed)?)
-}
-
-fn signed(value: u64) -> io::Result<libc::off_t> {
-    libc::off_t::try_from(value).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
 /// Opens a file for direct I/O. Returns `None` if the filesystem does not support that.

@@ -1,12 +1,14 @@
-//! Parses the files in `/proc` that describe a process or a thread; see proc(5).
+//! Reads the files in `/proc` that describe a process or a thread; see proc(5).
+//!
+//! Each function returns `None` if the process is gone or may not be examined.
 
 use std::fmt::Display;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The flag of an exiting thread, from the kernel's `include/linux/sched.h`.
-const PF_EXITING: u32 = 0x4;
+use procfs::FromRead;
+use procfs::process::{Io, MMPermissions, MemoryMaps, Stat, StatFlags, Status};
 
 /// Returns the directory of a process or thread. `id` may be `self`.
 pub fn dir(id: impl Display) -> PathBuf {
@@ -18,79 +20,43 @@ pub fn threads(id: impl Display) -> io::Result<Vec<PathBuf>> {
     fs::read_dir(dir(id).join("task"))?.map(|entry| Ok(entry?.path())).collect()
 }
 
-/// Some fields of the file `stat`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Stat {
-    pub name: String,
-    /// `R` while it runs, `S` in interruptible sleep, `T` or `t` while stopped, and so on.
-    pub state: char,
-    pub is_exiting: bool,
-    /// When it started, in clock ticks since boot.
-    pub started: u64,
-    /// In the form of waitpid(2).
-    pub exit_status: i32,
+/// The names of programs and of mapped files may have any bytes, but `procfs` accepts only UTF-8.
+fn read<T: FromRead>(path: &Path) -> Option<T> {
+    T::from_read(String::from_utf8_lossy(&fs::read(path).ok()?).as_bytes()).ok()
 }
 
-impl Stat {
-    /// Returns `None` if the process or thread is gone.
-    pub fn read(dir: &Path) -> Option<Self> {
-        Self::parse(&String::from_utf8_lossy(&fs::read(dir.join("stat")).ok()?))
-    }
-
-    pub fn parse(text: &str) -> Option<Self> {
-        // The name may contain any character.
-        let (name, rest) = text.split_once('(')?.1.rsplit_once(')')?;
-        let field = |number: usize| rest.split_ascii_whitespace().nth(number - 3);
-        Some(Self {
-            name: name.to_owned(),
-            state: field(3)?.parse().ok()?,
-            is_exiting: field(9)?.parse::<u32>().ok()? & PF_EXITING != 0,
-            started: field(22)?.parse().ok()?,
-            exit_status: field(52)?.parse().ok()?,
-        })
-    }
-
-    pub fn is_dead(&self) -> bool {
-        matches!(self.state, 'Z' | 'X')
-    }
+pub fn stat(dir: &Path) -> Option<Stat> {
+    read(&dir.join("stat"))
 }
 
-/// Reads the file `status` of a process or thread.
-pub fn status(id: impl Display) -> Option<String> {
-    // The name in it may have any bytes.
-    Some(String::from_utf8_lossy(&fs::read(dir(id).join("status")).ok()?).into_owned())
+pub fn is_dead(stat: &Stat) -> bool {
+    matches!(stat.state, 'Z' | 'X')
 }
 
-/// Returns how many bytes a process has read from files, whether or not they were cached.
-pub fn bytes_read(id: impl Display) -> Option<u64> {
-    field(&fs::read_to_string(dir(id).join("io")).ok()?, "rchar")?.parse().ok()
+pub fn is_exiting(stat: &Stat) -> bool {
+    stat.flags & StatFlags::PF_EXITING.bits() != 0
+}
+
+pub fn status(id: impl Display) -> Option<Status> {
+    read(&dir(id).join("status"))
+}
+
+pub fn io(dir: &Path) -> Option<Io> {
+    read(&dir.join("io"))
 }
 
 /// Returns the inode numbers of the files on `device` (`MAJOR:MINOR`) of which a process or thread
-/// has a shared, writable mapping. Returns `None` if it is gone or may not be examined.
+/// has a shared, writable mapping.
 pub fn mapped_for_writing(id: impl Display, device: &str) -> Option<Vec<u64>> {
     let (major, minor) = device.split_once(':')?;
-    let device = format!("{:02x}:{:02x}", major.parse::<u32>().ok()?, minor.parse::<u32>().ok()?);
-    let inode = |line: &str| {
-        let fields = Vec::from_iter(line.split_ascii_whitespace().take(5));
-        let [_, access, _, on, inode] = fields[..] else { return None };
-        (access.contains('w') && access.ends_with('s') && on == device)
-            .then(|| inode.parse().ok())?
-    };
-    let maps = fs::read(dir(id).join("maps")).ok()?;
-    Some(String::from_utf8_lossy(&maps).lines().filter_map(inode).collect())
+    let device = (major.parse().ok()?, minor.parse().ok()?);
+    let access = MMPermissions::WRITE | MMPermissions::SHARED;
+    let maps = read::<MemoryMaps>(&dir(id).join("maps"))?.into_iter();
+    let writable = maps.filter(|map| map.dev == device && map.perms.contains(access));
+    Some(writable.map(|map| map.inode).collect())
 }
 
-/// Returns a value from a file with lines of the form `Name: value`, such as `status` or `io`.
-pub fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
-}
-
-/// Returns a set of signals or capabilities.
-pub fn mask(text: &str, name: &str) -> Option<u64> {
-    u64::from_str_radix(field(text, name)?, 16).ok()
-}
-
+/// Returns the bit of a signal in the sets of a [`Status`].
 pub fn signal_bit(signal: i32) -> u64 {
     1 << (signal - 1)
 }
@@ -100,14 +66,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fields_are_found_behind_any_name() {
-        let numbers = String::from_iter((10..=52).map(|number| format!(" {number}")));
-        let stat = |rest: &str| Stat::parse(&format!("7 (a) S) {rest}{numbers}\n")).unwrap();
-        let name = "a) S".to_owned();
-        let lives = Stat { name, state: 'D', is_exiting: false, started: 22, exit_status: 52 };
-        assert_eq!(stat("D 1 2 3 4 5 4194304"), lives);
-        let zombie = stat("Z 1 2 3 4 5 4194308");
-        assert!(zombie.is_exiting && zombie.is_dead() && !lives.is_dead());
-        assert_eq!(Stat::parse("7 (cat) D 1"), None);
+    fn a_thread_can_be_examined_whatever_its_name() {
+        let examine = |name| {
+            rustix::thread::set_name(name).unwrap();
+            let id = rustix::thread::gettid().as_raw_nonzero();
+            assert_eq!(stat(&dir(id)).unwrap().state, 'R', "{name:?}");
+            assert_eq!(status(id).unwrap().pid, id.get(), "{name:?}");
+        };
+        let names = [c"a) Z (", c"\xff\xfe", c"", c"a:b\nPid:\t1", c"\r\t "];
+        std::thread::spawn(move || names.map(examine)).join().unwrap();
     }
 }

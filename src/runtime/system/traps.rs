@@ -8,13 +8,14 @@
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
+use rustix::process::{Signal, getpid, kill_process};
+
 static TRAPS: LazyLock<Option<PathBuf>> =
     LazyLock::new(|| std::env::var_os("OKAPIFS_TEST_TRAPS").map(PathBuf::from));
 
 /// Kills this process with SIGKILL if a trap is set at `mark`.
 pub(crate) fn reach(mark: &str) {
     if TRAPS.as_ref().is_some_and(|dir| std::fs::remove_file(dir.join(mark)).is_ok()) {
-        // SAFETY: raise(3) takes a number and touches no memory.
-        unsafe { libc::raise(libc::SIGKILL) };
+        kill_process(getpid(), Signal::KILL).expect("a process may signal itself");
     }
 }

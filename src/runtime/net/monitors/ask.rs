@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{MonitorLinks, Pause, Target};
+use super::{MonitorLinks, Target};
+use crate::backoff::Backoff;
 use crate::net::rpc::{CallError, ConnectError};
 use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
 use okapifs_protocol::wire::{decode, encode};
@@ -38,7 +39,7 @@ impl MonitorLinks {
         timeout: Duration,
     ) -> Result<Response, AskError> {
         let (header, deadline) = (encode(request), Instant::now() + timeout);
-        let (mut targets, mut pause) = (self.target(), Pause::for_election());
+        let (mut targets, mut pause) = (self.target(), Backoff::ELECTION);
         loop {
             let Some(target) = targets.borrow_and_update().clone() else {
                 self.connected(deadline.saturating_duration_since(Instant::now())).await?;

@@ -18,7 +18,6 @@
 mod ask;
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
-mod pause;
 mod route;
 #[cfg(test)]
 mod tests;
@@ -32,8 +31,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 
 pub use self::ask::AskError;
-pub use self::pause::Pause;
 use self::route::{Choice, Route};
+use crate::backoff::Backoff;
 use crate::net::recovery;
 use crate::net::rpc::{ConnectError, Connection};
 use crate::task::JoinSet;
@@ -353,12 +352,12 @@ impl Shared {
 
     /// Keeps a connection to that monitor for as long as it is known.
     async fn keep(self: Arc<Self>, address: String, retry_now: Arc<Notify>) {
-        let mut pause = Pause::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        let mut pause = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let ping = encode(&Request::Ping);
         while self.is_known(&address, &retry_now) {
             match self.open(&address).await {
                 Ok((connection, told)) => {
-                    pause = Pause::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+                    pause.reset();
                     if !self.connected(&address, &connection) {
                         connection.close();
                         continue;

@@ -171,17 +171,6 @@ async fn a_host_that_was_too_busy_to_answer_is_asked_again() {
     }
 }
 
-#[test]
-fn pauses_grow_to_a_limit_and_are_never_quite_the_same() {
-    let (first, most) = (Duration::from_millis(100), Duration::from_secs(1));
-    let mut pause = Pause::new(first, most);
-    let pauses: Vec<Duration> = (0..50).map(|_| pause.take()).collect();
-    assert!(pauses[0] >= first.mul_f64(0.75) && pauses[0] < first.mul_f64(1.25));
-    assert!(pauses[9..].iter().all(|pause| *pause >= most.mul_f64(0.75)));
-    assert!(pauses[9..].iter().all(|pause| *pause < most.mul_f64(1.25)));
-    assert!(pauses[9..].iter().any(|pause| *pause != pauses[9]));
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn monitors_that_there_were_not_yet_are_learnt() {
     let cluster = FakeCluster::new(1);

@@ -1,4 +1,4 @@
-//! Exponential backoff for restarting a process that has failed.
+//! Decides when a process that has failed is restarted.
 //!
 //! The first failure is retried at once: most often the process or its machine was killed, and
 //! every second of downtime counts. A process that fails repeatedly does not recover sooner with
@@ -6,70 +6,64 @@
 //! fifth failure within ten minutes it is 30 s, and an administrator should investigate.
 //!
 //! The agent and the lender of a mount restart processes in this way. A mount's guard uses only the
-//! doubling [`delay`], because its attempts fail quickly and harmlessly while the cluster boots.
+//! doubling [`DELAYS`], because its attempts fail quickly and harmlessly while the cluster boots.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use okapifs_runtime::backoff::Backoff;
+
 /// How long a failure is remembered.
 const FAILURE_MEMORY: Duration = Duration::from_secs(600);
-/// The delay after the second failure.
-const FIRST_DELAY: Duration = Duration::from_secs(1);
-/// The delay after [`FAILURES_MAX`].
-const LAST_DELAY: Duration = Duration::from_secs(30);
+/// The delays from the second failure on.
+pub const DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// The number of remembered failures at which the last delay applies.
 const FAILURES_MAX: usize = 5;
 
-/// Returns the delay before a retry, given the number of earlier delays.
-pub fn delay(earlier: usize) -> Duration {
-    (FIRST_DELAY * (1 << earlier.min(16))).min(LAST_DELAY)
-}
-
 /// The recent failures of one process.
 #[derive(Clone, Debug, Default)]
-pub struct Backoff {
-    /// The times of the failures, oldest first.
-    failures: VecDeque<Duration>,
+pub struct Failures {
+    /// Oldest first.
+    times: VecDeque<Duration>,
 }
 
-impl Backoff {
+impl Failures {
     /// Records a failure, and returns how long to wait. `random` adds jitter of up to 25% either
     /// way, so that processes that failed together do not restart together.
     pub fn failed(&mut self, now: Duration, random: u64) -> Duration {
         self.forget(now);
-        self.failures.push_back(now);
-        let pause = match self.failures.len() {
+        self.times.push_back(now);
+        match self.times.len() {
             1 => Duration::ZERO,
-            count if count < FAILURES_MAX => delay(count - 2),
-            _ => LAST_DELAY,
-        };
-        pause * u32::try_from(75 + random % 51).expect("at most 125") / 100
+            count if count < FAILURES_MAX => DELAYS.after(count - 2, random),
+            _ => DELAYS.after(usize::MAX, random),
+        }
     }
 
     /// Returns the number of remembered failures.
     pub(crate) fn count(&self) -> usize {
-        self.failures.len()
+        self.times.len()
     }
 
     /// Returns true if the process has failed so often that an administrator should investigate.
     pub(crate) fn is_failing(&self) -> bool {
-        self.failures.len() >= FAILURES_MAX
+        self.times.len() >= FAILURES_MAX
     }
 
     /// Forgets the failures that are older than [`FAILURE_MEMORY`].
     pub(crate) fn forget(&mut self, now: Duration) {
         while self
-            .failures
+            .times
             .front()
             .is_some_and(|failure| now.saturating_sub(*failure) > FAILURE_MEMORY)
         {
-            self.failures.pop_front();
+            self.times.pop_front();
         }
     }
 
     /// Forgets all failures, after an administrator has intervened.
     pub(crate) fn clear(&mut self) {
-        self.failures.clear();
+        self.times.clear();
     }
 }
 
@@ -81,32 +75,32 @@ mod tests {
 
     #[test]
     fn the_first_try_is_at_once_and_the_pause_doubles() {
-        let mut backoff = Backoff::default();
+        let mut failures = Failures::default();
         let pauses: Vec<u64> =
-            (0..7).map(|n| backoff.failed(Duration::from_secs(n), MIDDLE).as_secs()).collect();
+            (0..7).map(|n| failures.failed(Duration::from_secs(n), MIDDLE).as_secs()).collect();
         assert_eq!(pauses, [0, 1, 2, 4, 30, 30, 30]);
-        assert!(backoff.is_failing());
-        backoff.clear();
-        assert_eq!(backoff.failed(Duration::from_secs(8), MIDDLE), Duration::ZERO);
+        assert!(failures.is_failing());
+        failures.clear();
+        assert_eq!(failures.failed(Duration::from_secs(8), MIDDLE), Duration::ZERO);
     }
 
     #[test]
     fn failures_are_forgotten() {
-        let mut backoff = Backoff::default();
+        let mut failures = Failures::default();
         for n in 0..5 {
-            backoff.failed(Duration::from_secs(n), MIDDLE);
+            failures.failed(Duration::from_secs(n), MIDDLE);
         }
-        backoff.forget(Duration::from_secs(602));
-        assert_eq!((backoff.count(), backoff.is_failing()), (3, false));
-        assert_eq!(backoff.failed(Duration::from_secs(3000), MIDDLE), Duration::ZERO);
+        failures.forget(Duration::from_secs(602));
+        assert_eq!((failures.count(), failures.is_failing()), (3, false));
+        assert_eq!(failures.failed(Duration::from_secs(3000), MIDDLE), Duration::ZERO);
     }
 
     #[test]
     fn chance_moves_a_pause_by_a_quarter_at_most() {
         let second = |random| {
-            let mut backoff = Backoff::default();
-            backoff.failed(Duration::ZERO, random);
-            backoff.failed(Duration::ZERO, random)
+            let mut failures = Failures::default();
+            failures.failed(Duration::ZERO, random);
+            failures.failed(Duration::ZERO, random)
         };
         let pauses: Vec<Duration> = (0..51).map(second).collect();
         assert_eq!(pauses.iter().min(), Some(&Duration::from_millis(750)));
