@@ -16,8 +16,9 @@ use crate::common::files::{Random, assert_same, copy, make_tree};
 use crate::common::mounts::{shell, two_mounts, xattr};
 use crate::common::runner::{long, tests};
 use crate::common::tools::{need, with_fake_clock};
-use crate::common::{load, shadow, stays, wait_for};
+use crate::common::{load, stays, wait_for};
 use crate::rescue::{lose_all_but_two_servers, rescue};
+use crate::seeded::steps;
 
 tests![
     keys_change_while_programs_work,
@@ -141,7 +142,7 @@ fn sealed_names_are_names_like_others() {
     let (cluster, _, two) = two_mounts();
     cluster.save_key();
     let [here, there] = [volume(&cluster, "v", "--encrypt-names"), two.join("v")];
-    shadow::compare(&[here.clone(), there.clone()], &cluster.scratch().join("model"), 1, 300);
+    steps::compare(&[here.clone(), there.clone()], &cluster.scratch().join("model"), 1, 300);
     let (name, target, value) = ("n".repeat(255), "t".repeat(4095), "v".repeat(64 << 10));
     fs::create_dir(here.join("d")).expect("made");
     symlink(&target, here.join("d").join(&name)).expect("made");

@@ -25,7 +25,6 @@ mod emptied;
 mod encryption;
 mod failing_reads;
 mod fast_servers;
-mod figures;
 mod full;
 mod grow;
 mod gui;
@@ -40,6 +39,7 @@ mod lending;
 mod locks;
 mod machines;
 mod memory;
+mod metrics;
 mod monitor_disks;
 mod mount;
 mod mounting;
@@ -145,7 +145,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("policies", policies::TESTS),
     ("privacy", privacy::TESTS),
     ("snapshot_readers", snapshot_readers::TESTS),
-    ("figures", figures::TESTS),
+    ("metrics", metrics::TESTS),
     ("machines", machines::TESTS),
     ("shutdown", shutdown::TESTS),
     ("cli", cli::TESTS),

@@ -14,8 +14,8 @@ use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success, text};
 use crate::common::daemons::Mount;
 use crate::common::files::{Random, assert_same, copy, files_below, make_tree, sha256};
 use crate::common::runner::{long, skip, tests};
-use crate::common::shadow;
 use crate::common::{stays, wait_for};
+use crate::seeded::steps;
 
 tests![
     a_tree_survives_everything,
@@ -80,7 +80,7 @@ fn random_operations_behave_as_on_a_local_filesystem() {
     let cluster = Cluster::new(3, 2, 1);
     let mounts = [cluster.mnt()];
     for seed in 1..=if long() { 40 } else { 2 } {
-        shadow::compare(&mounts, &cluster.scratch().join(seed.to_string()), seed, 1000);
+        steps::compare(&mounts, &cluster.scratch().join(seed.to_string()), seed, 1000);
     }
     cluster.sync();
     cluster.assert_clean();
@@ -90,7 +90,7 @@ fn two_mounts_are_one_directory() {
     let mut cluster = Cluster::new(3, 2, 1);
     let mounts = [cluster.mnt(), cluster.add_mount()];
     for seed in 101..=if long() { 140 } else { 102 } {
-        shadow::compare(&mounts, &cluster.scratch().join(seed.to_string()), seed, 1000);
+        steps::compare(&mounts, &cluster.scratch().join(seed.to_string()), seed, 1000);
     }
     cluster.sync();
     cluster.assert_clean();

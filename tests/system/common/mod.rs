@@ -6,7 +6,6 @@
 //! * [`net`] simulates several hosts, and [`hosts`] runs a cluster on them.
 //! * [`nodes`] runs a cluster of several machines with their agents.
 //! * [`files`] creates and compares trees, and [`disks`] provides small disks that fill up.
-//! * [`shadow`] runs the same random operations on a mount and on a local directory.
 //! * [`load`] has background workloads, [`ledger`] has workloads that record acknowledged
 //!   operations, and [`programs`] is the basis of both.
 //! * [`workloads`] runs real programs in a loop, and checks them through a second mount.
@@ -30,7 +29,6 @@ pub(crate) mod record;
 pub(crate) mod releases;
 pub(crate) mod runner;
 mod schedule;
-pub(crate) mod shadow;
 pub(crate) mod stopped_thread;
 pub(crate) mod tested;
 pub(crate) mod tools;

@@ -1,4 +1,4 @@
-//! Draws and makes the calls of the seeded test. They extend the steps of [`shadow`] with
+//! Draws and makes the calls of the seeded test. They extend the basic [`steps`] with
 //! directories, attributes and descriptors that stay open.
 
 use std::fs::{self, File, Metadata, Permissions};
@@ -10,8 +10,8 @@ use std::path::Path;
 use crc_fast::CrcAlgorithm::Crc32Iscsi;
 use rustix::fs::{CWD, Dir, Mode, OFlags, RenameFlags, XattrFlags};
 
+use super::steps::{self, Step, path};
 use crate::common::files::Random;
-use crate::common::shadow::{self, Step, path};
 
 /// The ID of the second user, and of that user's group.
 pub(crate) const USER: u32 = 1000;
@@ -86,7 +86,7 @@ impl Call {
                 Self::Open { slot, name, flags: random.one_of(&all) }
             }
             26..=33 => Self::Use { slot, action: Action::draw(random) },
-            _ => Self::Basic(shadow::draw(random, name, other, 200_000)),
+            _ => Self::Basic(steps::draw(random, name, other, 200_000)),
         }
     }
 
@@ -129,9 +129,9 @@ impl Call {
         let at = |name| path(dir, name);
         match *self {
             Self::Basic(Step::List) => {
-                return Ok(String::from_utf8_lossy(&shadow::perform(dir, &Step::List)?).into());
+                return Ok(String::from_utf8_lossy(&steps::perform(dir, &Step::List)?).into());
             }
-            Self::Basic(ref step) => return Ok(digest(&shadow::perform(dir, step)?)),
+            Self::Basic(ref step) => return Ok(digest(&steps::perform(dir, step)?)),
             Self::Mkdir { name } => fs::create_dir(at(name))?,
             Self::Rmdir { name } => fs::remove_dir(at(name))?,
             Self::Rename { from, to, flags } => {
@@ -232,7 +232,7 @@ pub(super) fn describe(path: &Path) -> io::Result<String> {
 
 fn attributes(metadata: &Metadata) -> String {
     let (mode, uid, gid) = (metadata.mode(), metadata.uid(), metadata.gid());
-    format!("mode {mode:o}, owner {uid}:{gid}, {}", shadow::size_and_links(metadata))
+    format!("mode {mode:o}, owner {uid}:{gid}, {}", steps::size_and_links(metadata))
 }
 
 fn xattrs(path: &Path) -> io::Result<Vec<String>> {

@@ -15,6 +15,7 @@ mod exceptions;
 mod faults;
 mod plan;
 pub(crate) mod shared;
+pub(crate) mod steps;
 mod story;
 mod tree;
 mod world;

@@ -12,10 +12,10 @@ use std::time::Duration;
 use super::calls::{Call, SLOTS, Slots, USER, as_user, describe};
 use super::exceptions::{may_change_mounts, survives_removal};
 use super::plan::Plan;
+use super::steps::path;
 use super::story::report;
 use super::world::{View, World};
 use crate::common::files::Random;
-use crate::common::shadow::path;
 
 pub(super) const TREES: [&str; 4] = ["tree-0", "tree-1", "tree-2", "tree-3"];
 /// Names from this one on are not used as directories.

@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use super::files::Random;
+use crate::common::files::Random;
 
 const NAMES: u64 = 10;
 const OFFSETS: [u64; 9] = [0, 1, 100, 4095, 4096, 8192, 12_345, 131_072, 1_000_000];
@@ -38,11 +38,11 @@ pub(crate) enum Step {
 /// What a program sees of a step: errno or whatever it reads.
 type Seen = Result<Vec<u8>, i32>;
 
-/// Does `count` random steps below `mounts` and in `shadow`, and compares all along and at the end.
-pub(crate) fn compare(mounts: &[PathBuf], shadow: &Path, seed: u64, count: usize) {
+/// Does `count` random steps below `mounts` and in `model`, and compares all along and at the end.
+pub(crate) fn compare(mounts: &[PathBuf], model: &Path, seed: u64, count: usize) {
     eprintln!("{count} random operations from seed {seed} on {} mounts", mounts.len());
     let mut random = Random::new(seed);
-    fs::create_dir(shadow).expect("made");
+    fs::create_dir(model).expect("made");
     let here = |mount: &Path| mount.join(format!("random-{seed}"));
     fs::create_dir(here(&mounts[0])).expect("made");
     let mut history = Vec::new();
@@ -51,7 +51,7 @@ pub(crate) fn compare(mounts: &[PathBuf], shadow: &Path, seed: u64, count: usize
         let step = draw(&mut random, name, other, LONG);
         let mount = here(&mounts[random.below(mounts.len() as u64) as usize]);
         history.push(step.clone());
-        let (seen, expected) = (run(&mount, &step), run(shadow, &step));
+        let (seen, expected) = (run(&mount, &step), run(model, &step));
         same(&seen, &expected, || {
             let about = &history[history.len().saturating_sub(12)..];
             format!("seed {seed}, step {number} in {}, after {about:#?}", mount.display())
@@ -60,7 +60,7 @@ pub(crate) fn compare(mounts: &[PathBuf], shadow: &Path, seed: u64, count: usize
     for mount in mounts {
         for name in 0..NAMES {
             let read = |dir: &Path| fs::read(path(dir, name)).map_err(errno);
-            let (seen, expected) = (read(&here(mount)), read(shadow));
+            let (seen, expected) = (read(&here(mount)), read(model));
             same(&seen, &expected, || format!("seed {seed}, at the end, file {name}"));
         }
     }
@@ -86,7 +86,7 @@ fn brief(seen: &Seen) -> String {
 }
 
 /// Draws a step on one or both names. One step in twenty has the length `long`.
-pub(crate) fn draw(random: &mut Random, name: u64, other: u64, long: u64) -> Step {
+pub(super) fn draw(random: &mut Random, name: u64, other: u64, long: u64) -> Step {
     let offset = random.one_of(&OFFSETS);
     let length = match random.below(20) {
         0 => long,
@@ -126,12 +126,12 @@ fn errno(error: io::Error) -> i32 {
 }
 
 /// Each digit of a name is one component, so 12 is `name 1/name 2`.
-pub(crate) fn path(dir: &Path, name: u64) -> PathBuf {
+pub(super) fn path(dir: &Path, name: u64) -> PathBuf {
     name.to_string().chars().fold(dir.to_owned(), |dir, digit| dir.join(format!("name {digit}")))
 }
 
 /// Does a step below `dir`, and returns the data that it has read.
-pub(crate) fn perform(dir: &Path, step: &Step) -> io::Result<Vec<u8>> {
+pub(super) fn perform(dir: &Path, step: &Step) -> io::Result<Vec<u8>> {
     match step {
         Step::Write { name, writes, sync } => {
             let file = writable(&path(dir, *name))?;
@@ -214,7 +214,7 @@ fn list(dir: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Omits both numbers for a directory, where each filesystem counts in its own way.
-pub(crate) fn size_and_links(metadata: &Metadata) -> String {
+pub(super) fn size_and_links(metadata: &Metadata) -> String {
     match metadata.is_dir() {
         true => "directory".to_owned(),
         false => format!("size {}, links {}", metadata.len(), metadata.nlink()),

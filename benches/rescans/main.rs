@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! okapifs up DIR --mount MNT --detach
-//! cargo bench -p okapifs --bench looks -- MNT OTHER
+//! cargo bench -p okapifs --bench rescans -- MNT OTHER
 //! ```
 //!
 //! The benchmark creates the same tree, a git repository, in each directory unless it already
@@ -72,7 +72,7 @@ struct Figures {
 
 fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
-    let trees: Vec<PathBuf> = arguments.dirs.iter().map(|dir| dir.join("looks")).collect();
+    let trees: Vec<PathBuf> = arguments.dirs.iter().map(|dir| dir.join("rescans")).collect();
     for tree in &trees {
         if !tree.exists() {
             tree::make(tree, arguments.files)

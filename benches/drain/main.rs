@@ -2,7 +2,7 @@
 //! cluster drains.
 //!
 //! ```text
-//! cargo bench -p okapifs --bench gentle -- --rounds 5
+//! cargo bench -p okapifs --bench drain -- --rounds 5
 //! ```
 //!
 //! The benchmark creates a 2+1 cluster of four servers on this machine and fills it. In each round,
