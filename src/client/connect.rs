@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep_until};
 
 use super::activity::Activity;
 use super::config::{Config, ConnectError, Remember, View};
-use super::core::memory::MemoryBudget;
 use super::deferred_ops::sender;
 use super::files::Files;
 use super::fs::{Fs, KERNEL_EXPIRY, keep_snapshots, park};
@@ -32,6 +31,7 @@ use super::write::flusher::Flusher;
 use super::write::lost_found::LostFound;
 use super::write::pipeline;
 use super::write::placer::Placer;
+use crate::memory::MemoryBudget;
 use okapifs_protocol::types::{Errno, FileKind, Incarnation, Ino, Program, SessionId};
 use okapifs_protocol::wire::metadata::{ClientInfo, Notice, Request, Response};
 use okapifs_protocol::wire::mutations::Op;

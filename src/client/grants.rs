@@ -4,7 +4,7 @@
 //! new uses, commits all dirty data, waits for the running uses, and releases the grant. None of
 //! this takes [`File::order`], so a recall never waits for a task that is itself waiting for a
 //! grant. The recall of a contended file first waits for the end of this mount's
-//! [turn](super::core::tenure).
+//! [turn](crate::file::tenure).
 //!
 //! Pages that were read under the grant stay in the kernel's cache after the release. If the file
 //! is open for reading, the client therefore takes a shared lease first. The monitors then recall
@@ -22,15 +22,15 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::core::change_error::ChangeError;
-use super::core::extent_map::FileMap;
-use super::core::grant::Grant;
 use super::file::{File, FileState};
 use super::journal::requests;
 use super::mutex::Mutex;
 use super::session::{Session, unpack, wrong_reply};
 use super::write::core::replay::Replay;
 use super::write::flusher::Flusher;
+use crate::content::extent_map::FileMap;
+use crate::file::grant::Grant;
+use crate::session::change_error::ChangeError;
 use okapifs_protocol::types::{Attr, Errno, Ino, SessionId, Timestamp};
 use okapifs_protocol::wire::mutations::{Op, Reply};
 use okapifs_protocol::wire::queries::Query;

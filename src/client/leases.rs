@@ -1,6 +1,6 @@
 //! Shared leases, which let the client and the kernel cache metadata.
 //!
-//! [`core::metadata_cache`](super::core::metadata_cache) decides what may be cached. This module
+//! [`metadata_cache`](crate::metadata_cache) decides what may be cached. This module
 //! connects that cache to its callers and to the kernel. [`recalls`](super::recalls) returns
 //! leases.
 //!
@@ -21,10 +21,10 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{Notify, watch};
 
-use super::core::contact::{GrantTerm, SharedTerm};
-use super::core::metadata_cache::{ChangeEffects, FillToken, Invalidation, MetadataCache};
-use super::core::unanswered::{Subject, Unanswered};
 use super::mutex::{Mutex, rank};
+use crate::metadata_cache::unanswered::{Subject, Unanswered};
+use crate::metadata_cache::{ChangeEffects, FillToken, Invalidation, MetadataCache};
+use crate::session::contact::{GrantTerm, SharedTerm};
 use okapifs_protocol::types::timing::KERNEL_TIMEOUT;
 use okapifs_protocol::types::{Attr, Errno, Ino, LeaseStamp};
 use okapifs_protocol::wire::leases::{Aftermath, Leased};

@@ -8,21 +8,23 @@
 //! | filesystem operations | [`fs`], with a file each for names, attributes, handles, writing and ranges |
 //! | the write path | `write` (diagram in its `mod.rs`) |
 //! | the read path | `read` |
-//! | the state of a file | `file`, with diagrams in `core::{grant, pin, page_lease}`; the table in `files` |
+//! | the state of a file | `file` (diagrams); the table in `files` |
+//! | the location of a file's bytes | `content` |
 //! | acquiring and releasing exclusive grants | `grants` |
-//! | the metadata cache | `core::metadata_cache` (diagram), `leases`, `recalls` |
+//! | the metadata cache | `metadata_cache` (diagram), `leases`, `recalls` |
 //! | deferred metadata operations | `deferred_ops` |
 //! | changes that share another task's request | `rider` |
 //! | predictors of access | `prefetch` |
-//! | the loss of a session | `core::contact` (diagram), `session`, `reconnect` |
+//! | the loss of a session | `session::contact` (diagram), `session`, `reconnect` |
 //! | the state that survives a crash or an upgrade | `journal`, `reconnect::restart` |
 //! | file locks (flock and fcntl) | `locks` |
 //! | reports for `okapifs who` and `okapifs top` | `activity` |
 //! | connections | `net` |
 //! | compaction and re-encoding | [`janitor`], a client without a mount |
 //!
-//! Decision logic is pure and lives in folders named `core`; the code that acts on the decisions is
-//! next to them. `deferred_ops` and `prefetch` have both kinds, and say which files are pure.
+//! Decisions are made by pure state machines, which never wait, read a clock or open a socket. Their
+//! time is a `Duration` since the client started. Each lies in the folder of its subject, whose
+//! `mod.rs` names it. `read` and `write` keep theirs in `core`.
 //!
 //! # Lock order
 //!
@@ -35,7 +37,7 @@
 pub mod activity;
 mod config;
 mod connect;
-mod core;
+mod content;
 mod deferred_ops;
 mod file;
 mod files;
@@ -45,6 +47,8 @@ pub mod janitor;
 pub mod journal;
 mod leases;
 mod locks;
+mod memory;
+mod metadata_cache;
 mod mutex;
 pub mod net;
 mod prefetch;
@@ -56,8 +60,8 @@ mod session;
 mod snapshot_dir;
 pub mod write;
 
-pub use self::core::memory::MemoryBudget;
-pub use self::core::metadata_cache::{FillToken, Invalidation, MetadataCache};
+pub use crate::memory::MemoryBudget;
+pub use crate::metadata_cache::{FillToken, Invalidation, MetadataCache};
 pub use config::{Config, ConnectError, Remember};
 pub use config::{Snapdir, View};
 pub use deferred_ops::delegations::DeferredOps;

@@ -16,11 +16,11 @@ use futures::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
-use super::core::metadata_cache::Invalidation;
 use super::file::File;
 use super::files::Files;
 use super::leases::{Leases, PAGE_INVALIDATION_TIMEOUT, Returns, Stale};
 use super::session::Session;
+use crate::metadata_cache::Invalidation;
 use okapifs_protocol::types::{FileKind, Ino, LeaseStamp};
 use okapifs_protocol::wire::leases::GiveBack;
 use okapifs_protocol::wire::metadata::{PINS_MAX, Request};
@@ -119,7 +119,7 @@ impl Leases {
     }
 
     /// Invalidates the metadata in the kernel, and drops the pages of open files in two stages (see
-    /// [`page_lease`](super::core::page_lease)).
+    /// [`page_lease`](crate::file::page_lease)).
     async fn invalidate(&self, invalid: Vec<Invalidation>, open: &[Arc<File>], now: Duration) {
         let metadata = self.forget_in_kernel(invalid, Vec::new(), now);
         join_all(open.iter().map(|file| self.drop_pages(file, 0..u64::MAX))).await;

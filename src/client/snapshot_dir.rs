@@ -384,7 +384,7 @@ impl SnapshotDirs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::metadata_cache::tests::attr;
+    use crate::metadata_cache::tests::attr;
     use okapifs_protocol::types::{OpSeq, VolumeId};
 
     fn snapshot(op: u64) -> SnapshotEntry {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
-use crate::core::metadata_cache::footprint::inodes_of;
+use crate::metadata_cache::footprint::inodes_of;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId};
 use okapifs_protocol::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp};
 use okapifs_protocol::wire::mutations::{Op, Reply};
@@ -573,7 +573,7 @@ impl DeferredOps {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::metadata_cache::tests::attr;
+    use crate::metadata_cache::tests::attr;
     use okapifs_protocol::types::{DataVersion, Timestamp};
     use okapifs_protocol::wire::deferred_ops::Named;
     use okapifs_protocol::wire::mutations::{Create, Rename, RenameMode};

@@ -3,11 +3,11 @@
 
 use super::delegations::DeferredOps;
 use super::sender;
-use crate::core::metadata_cache::MetadataCache;
 use crate::file::FileState;
 use crate::fs::Fs;
 use crate::fs::dirty_attrs::is_quiet;
 use crate::journal::requests::{self, Receipt, Step};
+use crate::metadata_cache::MetadataCache;
 use okapifs_protocol::types::acl::DEFAULT_ACL;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp};
 use okapifs_protocol::wire::deferred_ops::{DeferredOp, Named};

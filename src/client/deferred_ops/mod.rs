@@ -34,9 +34,9 @@
 //! | [`queue`] | shares that state between tasks, and wakes them |
 //! | [`sender`] | sends the operations in batches, and returns idle delegations |
 //!
-//! The metadata cache predicts each operation's result (`core/metadata_cache/deferred_ops.rs`).
+//! The metadata cache predicts each operation's result (`metadata_cache/deferred_ops.rs`).
 //! [`reconnect`](super::reconnect) replays refused operations together with unsaved data, and
-//! [`losses`](super::core::losses) remembers the names that were lost.
+//! [`losses`](crate::session::losses) remembers the names that were lost.
 
 mod attrs;
 mod bursts;

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use super::delegations::{IDLE, Unsaved};
-use crate::core::change_error::ChangeError;
-use crate::core::contact::Contact;
 use crate::files::Files;
 use crate::journal::mutations::OpsInDoubt;
 use crate::journal::requests;
 use crate::reconnect::Reconnector;
+use crate::session::change_error::ChangeError;
+use crate::session::contact::Contact;
 use crate::session::{Coupling, Session};
 use okapifs_protocol::types::{Ino, SessionId};
 use okapifs_protocol::wire::deferred_ops::DeferredOp;

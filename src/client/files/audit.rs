@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::Files;
 use super::rows::{FileRow, HandleRow};
-use crate::core::failures::Failures;
+use crate::file::failures::Failures;
 use crate::journal::audit::Audit;
 use okapifs_protocol::types::Ino;
 use okapifs_protocol::wire::encode_unbounded;

@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use self::rows::FileRow;
-use super::core::failures::Failures;
-use super::core::grant::Grant;
+use super::file::failures::Failures;
+use super::file::grant::Grant;
 use super::file::{File, FileState};
 use super::fs::args::{Handle, OpenMode};
 use super::journal::{Journal, requests};
@@ -476,7 +476,7 @@ mod audit;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::extent_map::FileMap;
+    use crate::content::extent_map::FileMap;
     use okapifs_protocol::types::{Codec, DataVersion, StripeId, StripePiece, StripeRecord, Width};
     use okapifs_protocol::wire;
 

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use bincode::{Decode, Encode};
 
 use super::{CREATION, Files, OpenFile};
-use crate::core::failures::Failures;
 use crate::file::FileState;
+use crate::file::failures::Failures;
 use crate::fs::args::{Handle, OpenMode};
 use crate::journal::{Journal, Rows, tables};
 use crate::snapshot_dir::SnapshotDirs;

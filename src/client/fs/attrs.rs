@@ -9,14 +9,14 @@ use futures::TryFutureExt;
 
 use super::prepare::{Preparation, prepare};
 use super::{Fs, Seen, SetAttr};
-use crate::core::grant::Grant;
-use crate::core::grant::Privileges;
-use crate::core::losses::{Effect, Name};
+use crate::file::grant::Grant;
+use crate::file::grant::Privileges;
 use crate::file::{File, FileState};
 use crate::grants::Use;
 use crate::journal::requests::Step;
 use crate::journal::{JournaledMap, Row};
 use crate::mutex::Mutex;
+use crate::session::losses::{Effect, Name};
 use crate::session::unpack;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
 use okapifs_protocol::wire::mutations::{AttrChanges, Op, Reply};

@@ -1,12 +1,12 @@
 //! Attribute changes that this mount applies locally, under a file's grant or a directory's
 //! delegation.
 //!
-//! [`dirty_attrs`](crate::core::dirty_attrs) and
+//! [`dirty_attrs`](crate::file::dirty_attrs) and
 //! [`deferred_ops`](crate::deferred_ops) explain why and when.
 
 use super::Fs;
-use crate::core::dirty_attrs::merged;
-use crate::core::grant::Grant;
+use crate::file::dirty_attrs::merged;
+use crate::file::grant::Grant;
 use crate::file::{File, FileState};
 use crate::journal::requests;
 use okapifs_protocol::types::limits::CAPABILITY;

@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::{Fs, Handle, OpenMode};
-use crate::core::grant::Grant;
-use crate::core::losses::LossTracker;
 use crate::deferred_ops::delegations::DeferredOps;
+use crate::file::grant::Grant;
 use crate::file::{File, FileState};
 use crate::files::{OpenFile, Reading};
+use crate::session::losses::LossTracker;
 use crate::session::unpack;
 use okapifs_protocol::types::{Attr, Errno, Ino};
 use okapifs_protocol::wire::queries::{Answer, Query};

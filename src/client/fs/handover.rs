@@ -23,10 +23,10 @@ use tokio::time::timeout;
 
 use super::{Fs, Handle, Root, Started};
 use crate::config::View;
-use crate::core::contact::Contact;
 use crate::deferred_ops::delegations::Unsaved;
 use crate::file::FileState;
 use crate::journal::{Dump, Duty, Journal};
+use crate::session::contact::Contact;
 use crate::write::lost_found::LostFound;
 use crate::{reconnect, session};
 use okapifs_protocol::types::timing::KERNEL_TIMEOUT;

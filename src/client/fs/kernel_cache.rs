@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::{Fs, OpenMode};
-use crate::core::grant::Grant;
 use crate::file::File;
+use crate::file::grant::Grant;
 use crate::leases::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
 use okapifs_protocol::types::{Attr, DataVersion, FileKind, Ino};
 
@@ -17,7 +17,7 @@ use okapifs_protocol::types::{Attr, DataVersion, FileKind, Ino};
 /// be deleted.
 const UNCHANGING: Duration = Duration::from_secs(1);
 
-/// A guard that makes recalls skip a page: see [`page_lease`](crate::core::page_lease).
+/// A guard that makes recalls skip a page: see [`page_lease`](crate::file::page_lease).
 pub struct LockedPage {
     file: Arc<File>,
     page: Range<u64>,

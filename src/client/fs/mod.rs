@@ -7,6 +7,7 @@
 //! same operation. Each kind of operation has its own file.
 
 mod accessed;
+pub(crate) mod acl_ids;
 pub(super) mod args;
 mod attrs;
 mod cluster;
@@ -36,11 +37,11 @@ use self::accessed::Accesses;
 use self::removed::Removed;
 use super::activity::Activity;
 use super::config::{Config, ConnectError, Snapdir, View};
-use super::core::memory::MemoryBudget;
 use super::files::Files;
 use super::grants::Grants;
 use super::journal::{JournaledMap, tables};
 use super::locks::Locks;
+use super::memory::MemoryBudget;
 use super::mutex::Mutex;
 use super::prefetch::scans::Ahead;
 use super::reconnect::Reconnector;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
-use crate::core::losses::{Effect, Name};
 use crate::file::File;
 use crate::files::{CREATION, Unlinking};
 use crate::journal::requests::{self, Step};
 use crate::locks::wal::Database;
 use crate::rider::Rider;
+use crate::session::losses::{Effect, Name};
 use crate::session::{unpack, wrong_reply};
 use okapifs_protocol::types::limits::NAME_MAX;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId};

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use super::prepare::{Preparation, prepare};
 use super::{Allocate, Fs, Handle, Seek};
-use crate::core::change_error::ChangeError;
-use crate::core::layers::Source;
-use crate::core::losses::Effect;
-use crate::core::{BLOCK64, block_start};
+use crate::content::layers::Source;
+use crate::content::{BLOCK64, block_start};
 use crate::file::{File, FileState};
 use crate::journal::requests::{Receipt, Step, without_receipts};
+use crate::session::change_error::ChangeError;
+use crate::session::losses::Effect;
 use crate::session::unpack;
 use okapifs_protocol::types::limits::FILE_BYTES_MAX;
 use okapifs_protocol::types::{Attr, Errno, Ino, SessionId, Timestamp, VolumeId};

@@ -7,13 +7,13 @@ use bytes::Bytes;
 
 use super::prepare::{Preparation, prepare};
 use super::{Fs, Handle, Place};
-use crate::core::change_error::ChangeError;
-use crate::core::layers::{Segment, Source};
-use crate::core::losses::Effect;
-use crate::core::{BLOCK64, block_start};
+use crate::content::layers::{Segment, Source};
+use crate::content::{BLOCK64, block_start};
 use crate::file::{File, FileState};
 use crate::files::OpenFile;
 use crate::journal::requests::{Receipt, Step, without_receipts};
+use crate::session::change_error::ChangeError;
+use crate::session::losses::Effect;
 use crate::write::admission::{Admission, Demand, Earmark};
 use okapifs_protocol::types::level::CTIME_LEVEL;
 use okapifs_protocol::types::limits::FILE_BYTES_MAX;

@@ -7,8 +7,8 @@ use data_encoding::HEXLOWER;
 use md5::{Digest, Md5};
 
 use super::Fs;
-use crate::core::acl_ids::AclIds;
 use crate::file::File;
+use crate::fs::acl_ids::AclIds;
 use crate::journal::requests;
 use crate::session::{unpack, wrong_reply};
 use okapifs_protocol::types::acl::{ACCESS_ACL, Acl, apply_mode, is_acl};

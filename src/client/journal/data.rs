@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::requests::{Receipt, Step};
 use super::rows::groups;
 use super::{Journal, Rows, Table, tables};
-use crate::core::{BLOCK64, block_start};
+use crate::content::{BLOCK64, block_start};
 use crate::file::FileState;
 use crate::write::core::replay::{DIRTY, Replay};
 use okapifs_protocol::types::{DataVersion, Ino, SessionId, Timestamp};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::rows::ClosedOwner;
 use super::{FileLocks, Locks};
-use crate::core::locks::OwnLocks;
 use crate::journal::audit::Audit;
 use crate::journal::mutations::{DelegatedLocks, LockRow};
+use crate::locks::mirror::OwnLocks;
 use okapifs_protocol::types::Ino;
 
 impl Locks {

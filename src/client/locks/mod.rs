@@ -26,11 +26,14 @@
 //! Before a lock leaves this mount, the kernel writes its holders' [`mappings`] back.
 //!
 //! Under a [`delegation`], this mount decides a file's locks itself. [`wal`] has the special rules
-//! for SQLite databases in WAL mode.
+//! for SQLite databases in WAL mode. [`mirror`], [`demand`] and [`history`] are pure.
 
 mod delegation;
+pub(crate) mod demand;
+pub(crate) mod history;
 mod holders;
 mod mappings;
+pub(crate) mod mirror;
 mod outage;
 mod rows;
 mod waits;
@@ -53,11 +56,11 @@ use super::fs::Requester;
 use super::fs::args::Handle;
 use super::mutex::{Mutex, rank};
 use super::session::{Session, refused_after_loss};
-use crate::core::change_error::ChangeError;
-use crate::core::lock_demand::LockDemand;
-use crate::core::lock_history::LockHistory;
-use crate::core::locks::OwnLocks;
 use crate::journal::mutations::{DelegatedLocks, LockRow};
+use crate::locks::demand::LockDemand;
+use crate::locks::history::LockHistory;
+use crate::locks::mirror::OwnLocks;
+use crate::session::change_error::ChangeError;
 use okapifs_protocol::types::{
     Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
 };

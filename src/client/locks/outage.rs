@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{FileLocks, Locks};
-use crate::core::lock_history::{EndedLocks, PlainLock, WasHeld};
 use crate::files::OpenFile;
 use crate::journal::mutations::LockRow;
+use crate::locks::history::{EndedLocks, PlainLock, WasHeld};
 use okapifs_protocol::types::{Ino, LockRequest, SessionId};
 use okapifs_runtime::sometimes;
 

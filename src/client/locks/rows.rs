@@ -6,11 +6,11 @@ use bincode::{Decode, Encode};
 use futures::future::{join, join_all};
 
 use super::{FileLocks, Granted, Locks};
-use crate::core::lock_history::{EndedLocks, WasHeld};
-use crate::core::locks::OwnLocks;
 use crate::fs::args::Handle;
 use crate::journal::mutations::LockRow;
 use crate::journal::tables;
+use crate::locks::history::{EndedLocks, WasHeld};
+use crate::locks::mirror::OwnLocks;
 use crate::mutex::Mutex;
 use okapifs_protocol::types::{Ino, LockOwner, LockRequest, SessionId};
 

@@ -32,13 +32,13 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
-use crate::core::locks::OwnLocks;
-use crate::core::losses::Name;
 use crate::files::Files;
 use crate::fs::args::Handle;
 use crate::journal::{JournaledMap, tables};
+use crate::locks::mirror::OwnLocks;
 use crate::mutex::{Mutex, rank};
 use crate::session::Session;
+use crate::session::losses::Name;
 use okapifs_protocol::types::{
     Conflict, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
 };

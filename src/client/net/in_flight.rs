@@ -1,13 +1,13 @@
 //! Tracks the calls in flight to storage servers, to detect servers that are too slow to wait for.
 //!
-//! [`pace`](crate::core::pace) makes the decision. This module wraps its state in a mutex,
+//! [`pace`](crate::net::pace) makes the decision. This module wraps its state in a mutex,
 //! and records the end of each call, even if the call was cancelled.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::core::pace::Pace;
 use crate::mutex::Mutex;
+use crate::net::pace::Pace;
 use okapifs_protocol::types::ServerId;
 
 #[derive(Clone, Default)]

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::core::metadata_cache::INODES_MAX;
+use crate::metadata_cache::INODES_MAX;
 use okapifs_protocol::types::Ino;
 use okapifs_protocol::wire::queries::Query;
 

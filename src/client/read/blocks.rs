@@ -18,7 +18,7 @@ use super::core::plan::{ShardRange, shard_ranges};
 use super::core::runs;
 use super::decryptor::Decryptor;
 use super::fetcher::{Fetcher, Span, Unreadable};
-use crate::core::layers::{Segment, Source};
+use crate::content::layers::{Segment, Source};
 use crate::mutex::Mutex;
 use crate::net::avoided::Avoided;
 use crate::net::link::Shards;

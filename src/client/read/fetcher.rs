@@ -13,10 +13,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 
-use crate::core::latency::Latency;
 use crate::mutex::Mutex;
 use crate::net::avoided::Avoided;
 use crate::net::in_flight::InFlight;
+use crate::net::latency::Latency;
 use crate::net::link::{ShardError, Shards};
 use crate::session::Session;
 use okapifs_protocol::codec::{checksum, erasure};

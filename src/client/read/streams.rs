@@ -15,10 +15,10 @@ use futures::future::join_all;
 
 use super::blocks::{Blocks, ReservedRun, Unit};
 use super::core::runs;
-use crate::core::flow::Flow;
-use crate::core::layers::{Layers, Segment};
+use crate::content::layers::{Layers, Segment};
 use crate::file::File;
 use crate::mutex::{Mutex, rank};
+use crate::net::flow::Flow;
 use crate::prefetch::readahead::{PIECE_MAX, ReadAhead};
 use crate::session::Session;
 use okapifs_runtime::task;

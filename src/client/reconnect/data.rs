@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use super::metadata::OVERTAKEN;
 use super::{Outcome, Reconnector};
-use crate::core::change_error::ChangeError;
-use crate::core::replay_plan::Skip;
 use crate::file::File;
+use crate::reconnect::replay_plan::Skip;
+use crate::session::change_error::ChangeError;
 use crate::write::core::replay::Replay;
 use okapifs_protocol::types::{Attr, Ino, SessionId};
 use okapifs_protocol::wire::mutations::{Op, Reply};

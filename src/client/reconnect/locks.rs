@@ -14,10 +14,10 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 
 use super::Reconnector;
-use crate::core::lock_history::PlainLock;
-use crate::core::locks::BORROWER;
-use crate::core::replay_plan::Plan;
 use crate::journal::{JournaledMap, tables};
+use crate::locks::history::PlainLock;
+use crate::locks::mirror::BORROWER;
+use crate::reconnect::replay_plan::Plan;
 use crate::session::unpack;
 use okapifs_protocol::types::{Ino, LockMode, LockRequest, SessionId};
 use okapifs_protocol::wire::mutations::{Op, Reply};

@@ -6,8 +6,8 @@
 use std::fmt::Display;
 
 use super::{Outcome, Reconnector};
-use crate::core::change_error::ChangeError;
-use crate::core::replay_plan::Skip;
+use crate::reconnect::replay_plan::Skip;
+use crate::session::change_error::ChangeError;
 use crate::session::wrong_reply;
 use okapifs_protocol::types::{Errno, FileKind, Ino, SessionId};
 use okapifs_protocol::wire::deferred_ops::DeferredOp;

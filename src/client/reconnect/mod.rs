@@ -1,12 +1,12 @@
 //! Reconnects after a lost session: the forgetting and replaying states of
-//! [`contact`](super::core::contact).
+//! [`contact`](crate::session::contact).
 //!
 //! A mount that was cut off or asleep has acknowledged changes that the monitors never received.
 //! Other machines may have used the same files since. The mount first drops the old session's caches
 //! and grants, and sets the unsaved data aside ([`Reconnector::forget_lost_sessions`]). It then
 //! works through a [`Plan`] ([`Reconnector::replay`]), while programs' new changes wait.
 //!
-//! Each change is either applied, or recorded in [`losses`](super::core::losses) and logged.
+//! Each change is either applied, or recorded in [`losses`](crate::session::losses) and logged.
 //! [`locks`] gets the programs' locks back, unless another machine has taken one. [`metadata`]
 //! replays names and attributes, and [`data`] replays the content of files. [`restart`] prepares
 //! the same replay after a crash of the process.
@@ -14,6 +14,7 @@
 mod data;
 mod locks;
 mod metadata;
+pub(crate) mod replay_plan;
 mod restart;
 
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::core::replay_plan::{Change, Item, Plan, Skip};
+use self::replay_plan::{Change, Item, Plan, Skip};
 use super::deferred_ops::delegations::Unsaved;
 use super::file::File;
 use super::files::Files;

@@ -15,13 +15,13 @@
 use std::sync::Arc;
 
 use super::{Session, unexpected};
-use crate::core::change_error::ChangeError;
-use crate::core::losses::{Effect, LossTracker};
-use crate::core::slots::{self, Taken};
 use crate::deferred_ops::delegations::DeferredSeq;
 use crate::journal::requests::{self, Receipt, Step};
 use crate::leases::Asking;
 use crate::rider::{Replies, Rider};
+use crate::session::change_error::ChangeError;
+use crate::session::losses::{Effect, LossTracker};
+use crate::session::slots::{self, Taken};
 use crate::snapshot_dir;
 use okapifs_protocol::types::{Attr, Errno, SessionId};
 use okapifs_protocol::wire::metadata::{Refusal, Request, Response};

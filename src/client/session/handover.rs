@@ -9,13 +9,13 @@ use bincode::{Decode, Encode};
 use tokio::sync::{MutexGuard, mpsc};
 
 use super::{Session, unexpected};
-use crate::core::contact::Contact;
-use crate::core::losses::{LossTracker, Losses, Reports};
-use crate::core::slots::Slots;
 use crate::journal::mutations::InFlight;
 use crate::journal::{Dump, Journal, tables};
 use crate::mutex;
 use crate::net::link::Monitors;
+use crate::session::contact::Contact;
+use crate::session::losses::{LossTracker, Losses, Reports};
+use crate::session::slots::Slots;
 use okapifs_protocol::types::timing::IDLE_RENEWAL_INTERVAL;
 use okapifs_protocol::types::{Ino, SessionId, Slot, SlotSeq};
 use okapifs_protocol::wire::claims::Hold;

@@ -1,5 +1,5 @@
 //! The ID allocator, which hands out inode numbers and stripe IDs and leases more in the
-//! background. [`core::ids`](crate::core::ids) keeps the books.
+//! background. [`session::id_pool`](crate::session::id_pool) keeps the books.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::Session;
-use crate::core::ids::{LeasedIds, OpenStripes};
 use crate::mutex::Mutex;
+use crate::session::id_pool::{LeasedIds, OpenStripes};
 use okapifs_protocol::types::limits::{INODE_RANGE, STRIPE_RANGE};
 use okapifs_protocol::types::{Errno, Ino, SessionId, StripeId};
 use okapifs_protocol::wire::mutations::{Op, Reply};

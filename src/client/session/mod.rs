@@ -3,22 +3,30 @@
 //! The client renews it regularly. Each reply extends the grant term, counted from the moment when
 //! the renewal was sent, unless the client has kept other clients waiting for too long. Calls wait
 //! while the monitors are unreachable. If the monitors have ended the session meanwhile, the client
-//! opens a new one; [`contact`](super::core::contact) has a diagram of the states involved.
+//! opens a new one; [`contact`] has a diagram of the states involved.
 //!
 //! This file opens, renews and replaces the session, and [`renewals`] decides when to renew.
 //! [`queries`] and [`changes`] send requests in the session, and [`ids`] leases numbers for new
-//! inodes and stripes in advance.
+//! inodes and stripes in advance. [`contact`], [`slots`], [`id_pool`], [`credits`], [`id_map`] and
+//! [`losses`] are pure.
 
+pub(crate) mod change_error;
 mod changes;
+pub(crate) mod contact;
+pub(crate) mod credits;
 mod encrypted_names;
 mod feed;
 mod handover;
+pub(crate) mod id_map;
+pub(crate) mod id_pool;
 mod ids;
 mod keys;
+pub(crate) mod losses;
 mod purge;
 mod queries;
 mod renewals;
 mod settings;
+pub(crate) mod slots;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,14 +35,14 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
 
 pub(crate) use self::changes::{Coupling, refused_after_loss};
+use self::contact::{Contact, GrantTerm};
+use self::credits::{Credits, Spent};
 pub(crate) use self::handover::Frozen;
 pub use self::handover::SessionRow;
+use self::id_map::IdMap;
 use self::ids::Ids;
-use super::core::contact::{Contact, GrantTerm};
-use super::core::credits::{Credits, Spent};
-use super::core::id_map::IdMap;
-use super::core::losses::LossTracker;
-use super::core::slots::Slots;
+use self::losses::LossTracker;
+use self::slots::Slots;
 use super::deferred_ops::queue::DeferredQueue;
 use super::journal::Journal;
 use super::journal::requests::Requests;

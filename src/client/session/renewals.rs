@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::Session;
-use crate::core::contact::{Contact, SharedTerm};
+use crate::session::contact::{Contact, SharedTerm};
 use okapifs_protocol::types::timing::{BUSY_RENEWAL_INTERVAL, IDLE_RENEWAL_INTERVAL};
 use okapifs_protocol::wire::queries::Query;
 use okapifs_runtime::task;

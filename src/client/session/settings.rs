@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use super::Session;
-use crate::core::id_map::IdMap;
 use crate::journal::{Journal, tables};
+use crate::session::id_map::IdMap;
 use okapifs_protocol::wire::metadata::SessionOpened;
 
 tables!(Settings: () => SessionOpened);

@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use crate::core::BLOCK64;
-use crate::core::extent_map::FileMap;
-use crate::core::layers::Source;
+use crate::content::BLOCK64;
+use crate::content::extent_map::FileMap;
+use crate::content::layers::Source;
 use crate::file::{File, FileState};
 use crate::write::freeze::{Frozen, StripeBuilder, Which};
 use okapifs_protocol::types::limits::BLOCK;

@@ -22,9 +22,9 @@ use std::time::Duration;
 
 use super::core::budget::{Budgets, Reservation};
 use super::flusher::Flusher;
-use crate::core::change_error::ChangeError;
 use crate::file::FileState;
 use crate::mutex::{Mutex, rank};
+use crate::session::change_error::ChangeError;
 use crate::session::wrong_reply;
 use okapifs_protocol::types::{Errno, RoomKind, VolumeEntry, VolumeId};
 use okapifs_protocol::wire::mutations::{Op, Reply, Reserve};

@@ -1,4 +1,4 @@
-//! The read path's decision logic, without I/O. See [`client::core`](crate::core).
+//! The read path's decision logic, without I/O.
 
 pub(crate) mod cache;
 pub(crate) mod plan;

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::core::layers::{Segment, Source};
+use crate::content::layers::{Segment, Source};
 use okapifs_protocol::types::StripeRecord;
 
 /// The most unwanted bytes that a prefetch reads to save one request.

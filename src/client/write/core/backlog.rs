@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::buffer::Weight;
-use crate::core::flow::{Flow, Transfer};
+use crate::net::flow::{Flow, Transfer};
 use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
 use okapifs_runtime::knob;
 

@@ -30,8 +30,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::run_buffer::RunBuffer;
-use crate::core::layers::{Layers, Source};
-use crate::core::{BLOCK64, block_start};
+use crate::content::layers::{Layers, Source};
+use crate::content::{BLOCK64, block_start};
 use okapifs_protocol::types::limits::{BLOCK, STRIPE_BYTES_MAX};
 use okapifs_runtime::is_small;
 

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use crate::core::BLOCK64;
+use crate::content::BLOCK64;
 use okapifs_protocol::types::limits::{BLOCK, STRIPE_BYTES_MAX, STRIPE_PIECES_MAX};
 use okapifs_protocol::types::{Ino, StripePiece};
 

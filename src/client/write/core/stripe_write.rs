@@ -20,12 +20,12 @@
 //! finished shards). It is late one second after that median if its server has neither answered
 //! nor accepted data in that second. While fewer than k' shards have finished, no shard is late,
 //! because all disks are busy. The same applies if the other servers keep other stripes waiting just
-//! as long ([`pace`](crate::core::pace)). The exception is a silent server that other stripes
+//! as long ([`pace`](crate::net::pace)). The exception is a silent server that other stripes
 //! have already found to hang, because all of a stripe's servers may be cut off together.
 
 use std::time::Duration;
 
-use crate::core::latency::median;
+use crate::net::latency::median;
 use okapifs_protocol::types::{Epoch, ServerId};
 
 const LATE_MIN: Duration = Duration::from_millis(250);

@@ -35,7 +35,7 @@ pub(crate) fn merged(older: Option<&HeldAttrs>, newer: HeldAttrs) -> HeldAttrs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::metadata_cache::tests::attr;
+    use crate::metadata_cache::tests::attr;
     use okapifs_protocol::types::{Attr, Ino};
     use okapifs_protocol::wire::lost_attrs::LostAttrs;
 

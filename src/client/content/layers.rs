@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::shared;
+use crate::content::shared;
 use okapifs_protocol::types::StripeRecord;
 
 #[derive(Clone, Debug)]

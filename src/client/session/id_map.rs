@@ -2,7 +2,7 @@
 //!
 //! The cluster stores owners as plain numbers. If a client's numbers identify different users than
 //! the cluster's, the client's policy defines the mapping. Every change and every reply passes
-//! through this module, so it is the only place that translates owners. [`acl_ids`](super::acl_ids)
+//! through this module, so it is the only place that translates owners. [`acl_ids`](crate::fs::acl_ids)
 //! translates the entries of ACLs.
 //!
 //! Unsaved changes keep their local IDs until they are sent. The mapping is not reversible, so the

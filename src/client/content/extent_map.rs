@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::layers::{Layers, Source};
-use super::shared;
+use crate::content::layers::{Layers, Source};
+use crate::content::shared;
 use okapifs_protocol::types::{DataVersion, StripeId, StripePiece, StripeRecord};
 use okapifs_protocol::wire::queries::Extents;
 

@@ -14,8 +14,8 @@ use bincode::{Decode, Encode};
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::lock_history::PlainLock;
 use crate::fs::args::Handle;
+use crate::locks::history::PlainLock;
 use okapifs_protocol::types::{
     HeldRanges, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
 };

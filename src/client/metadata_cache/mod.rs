@@ -40,6 +40,7 @@ mod inode;
 mod renames;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod unanswered;
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;

@@ -39,7 +39,7 @@ pub struct Holding {
     pub(crate) size: u64,
     /// When a program last wrote, unless the mtime was set since.
     pub(crate) mtime: Option<Timestamp>,
-    /// See [`dirty_attrs`](super::dirty_attrs).
+    /// See [`dirty_attrs`](crate::file::dirty_attrs).
     pub(crate) attrs: Option<Box<HeldAttrs>>,
     /// Syncs, and reads of its blocks, wait until it has ended.
     pub(crate) cut: Option<Cut>,

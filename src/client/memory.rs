@@ -11,7 +11,7 @@
 //! make an fsync slower, the kernel's page cache is the better place for blocks, and each cached
 //! inode is a lease in the leader's memory.
 
-use super::metadata_cache::INODES_MAX;
+use crate::metadata_cache::INODES_MAX;
 use okapifs_runtime::knob;
 
 /// The memory that a mount may use for its buffers and caches, in bytes.

@@ -1,8 +1,16 @@
 //! The client's state for one file: its grant, its map, and its uncommitted data.
 //!
-//! [`Grant`], [`Pin`] and [`PageLease`] are independent state machines, each with a diagram.
+//! [`Grant`], [`Pin`] and [`PageLease`] are independent state machines, each with a diagram. The
+//! other files of this folder are pure too.
 //!
 //! The state lock is held only briefly, and never across a wait. Use [`File::when`] to wait.
+
+pub(crate) mod dirty_attrs;
+pub(crate) mod failures;
+pub(crate) mod grant;
+pub(crate) mod page_lease;
+pub(crate) mod pin;
+pub(crate) mod tenure;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,21 +20,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::core::contact::GrantTerm;
-use super::core::extent_map::FileMap;
-use super::core::failures::Failures;
-use super::core::grant::{Grant, Privileges};
-use super::core::layers::{Layers, Source};
-use super::core::page_lease::PageLease;
-use super::core::pin::Pin;
-use super::core::tenure::Tenure;
-use super::core::{BLOCK64, block_start, shared};
 use super::mutex::{Invariants, Mutex, rank};
 use super::rider::Rider;
 use super::session::Session;
 use super::write::core::buffer::WriteBuffer;
 use super::write::core::commit_queue::FreezeSeq;
 use super::write::core::cut::Cut;
+use crate::content::extent_map::FileMap;
+use crate::content::layers::{Layers, Source};
+use crate::content::{BLOCK64, block_start, shared};
+use crate::file::failures::Failures;
+use crate::file::grant::{Grant, Privileges};
+use crate::file::page_lease::PageLease;
+use crate::file::pin::Pin;
+use crate::file::tenure::Tenure;
+use crate::session::contact::GrantTerm;
 use okapifs_protocol::types::{Attr, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
 use okapifs_protocol::wire::lost_attrs::LostAttrs;
 use okapifs_protocol::wire::mutations::{HeldAttrs, LastPiece};

@@ -3,7 +3,7 @@
 //!
 //! The monitors assign the work in portions ([`wire::compaction`](okapifs_protocol::wire::compaction)). The
 //! janitor reads the extents of a portion, packs them in file order
-//! ([`core::repack`](super::core::repack)), stores them like any written data
+//! ([`janitor::repack`](crate::janitor::repack)), stores them like any written data
 //! ([`placer`](super::write::placer)), and replaces the old extents in the files' maps. If the
 //! monitors refuse that, or a writer got there first, nothing changes and the monitors assign the
 //! work again.
@@ -11,6 +11,8 @@
 //! The janitor holds no grants or leases, so no mount ever waits for it. It pauses for longer than
 //! it works, and for much longer while the cluster is serving programs, unless data is at risk or
 //! the servers are filling up.
+
+pub(crate) mod repack;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,9 +24,9 @@ use futures::stream::{self, StreamExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use self::repack::{Load, Read};
 use super::config::{Config, ConnectError};
 use super::connect::{Reached, close_dead_sessions, follow_placement, reach};
-use super::core::repack::{self, Load, Read};
 use super::journal::Journal;
 use super::mutex::Mutex;
 use super::net::avoided::Avoided;
