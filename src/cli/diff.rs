@@ -56,7 +56,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
     let op = |view: &View<'_>| view.own().map(|snapshot| snapshot.id.op);
     ensure!(op(&from) <= op(&to), "--from is later than --to: swap them");
 
-    let status = print::Status::new();
+    let status = print::Status::default();
     let renames = if arguments.null { Renames::SpellOut } else { Renames::Detect };
     let progress = |count: usize| status.show(format_args!("found {count} changes"));
     let Diff { changes, mut unknown, unlisted } =

@@ -34,7 +34,7 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let status = print::Status::new();
+    let status = print::Status::default();
     let go_on = |files: u64| {
         status.show(format_args!("counted {files} files"));
         true

@@ -160,7 +160,7 @@ fn remove_entry(cluster: &Cluster, destination: &str) -> anyhow::Result<bool> {
 
 /// Makes one run, and prints its result.
 fn once(job: &Job<'_>) -> anyhow::Result<()> {
-    let status = print::Status::new();
+    let status = print::Status::default();
     let report = mirror::run(job, &|line| status.show(line))?;
     drop(status);
     let now = when::printed(SystemClock::new().now().seconds);

@@ -111,7 +111,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         // Monitors may have returned while the command waited for an answer.
         let census = if arguments.yes { census } else { recovery.census().await? };
         print::note("retiring the old monitors, and reading the state …");
-        let status = print::Status::new();
+        let status = print::Status::default();
         let progress = |done: u64, total: Option<u64>| match total {
             Some(total) => {
                 status.show(format_args!("read {} of {}", print::bytes(done), print::bytes(total)));

@@ -128,7 +128,7 @@ fn restore(
     let at = arguments.at.as_ref().map(|(typed, at)| When::typed(typed, *at, path, &Dir::open));
     let when = at.or(snapshot).unwrap_or(When::Before);
     let mode = if arguments.rollback { Mode::Rollback } else { Mode::Missing };
-    let status = print::Status::new();
+    let status = print::Status::default();
     let progress = |progress: Progress| match progress {
         Progress::Waiting => print::note(progress),
         _ => status.show(progress),

@@ -162,7 +162,7 @@ impl Target {
     }
 
     fn empty(&self) -> Result<(), PathError> {
-        let (progress, removed) = (print::Status::new(), AtomicU64::new(1));
+        let (progress, removed) = (print::Status::default(), AtomicU64::new(1));
         // A volume may have been created in this one since the command checked for that.
         let is_ours = |dir: &Dir| match dir.number("", "user.okapifs.volume")? {
             Some(volume) if volume != self.id.directory().0 => {

@@ -77,7 +77,9 @@ impl Deadline {
             }
             match loading.is_empty() {
                 true => progress = None,
-                false => progress.get_or_insert_with(print::Status::new).show(loading.join("; ")),
+                false => {
+                    progress.get_or_insert_with(print::Status::default).show(loading.join("; "))
+                }
             }
         }
     }

@@ -34,7 +34,7 @@ pub async fn empty(cluster: &Cluster, volume: VolumeId) -> anyhow::Result<bool> 
 async fn purge_if_locked(fs: &Fs, volume: VolumeId) -> Result<bool, Errno> {
     let is_locked = fs.session.is_locked(volume).await?;
     if is_locked {
-        let line = print::Status::new();
+        let line = print::Status::default();
         fs.session.purge(volume, |count| line.show(format_args!("removed {count} files"))).await?;
     }
     Ok(is_locked)

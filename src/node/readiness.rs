@@ -35,7 +35,7 @@ pub async fn wait_until_all_works(
     dir: &NodeDir,
     deadline: &Deadline,
 ) -> anyhow::Result<Vec<String>> {
-    let (agent, progress) = (agent(dir, deadline).await?, print::Status::new());
+    let (agent, progress) = (agent(dir, deadline).await?, print::Status::default());
     loop {
         // The monitors can take seconds to answer, so they are asked before the agent.
         let overdue = if deadline.has_passed() { Some(ask_status(dir).await) } else { None };
@@ -166,7 +166,7 @@ fn has_failed(unit: &UnitStatus) -> bool {
 /// sentence.
 async fn wait_for_members(dir: &NodeDir, servers: Vec<String>) -> anyhow::Result<Option<String>> {
     let cluster = find::configured(&dir.client())?;
-    let (deadline, progress, logs) = (Deadline::new(), print::Status::new(), dir.logs());
+    let (deadline, progress, logs) = (Deadline::new(), print::Status::default(), dir.logs());
     loop {
         let outcome = match check_members(dir, &cluster, &servers).await {
             Ok(None) => return Ok(None),

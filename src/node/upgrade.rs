@@ -147,7 +147,7 @@ async fn wait_until_spared(
     on_scan: OnScan,
     is_queued: &mut bool,
 ) -> anyhow::Result<bool> {
-    let (what, line) = (format!("the cluster can spare {name}"), print::Status::new());
+    let (what, line) = (format!("the cluster can spare {name}"), print::Status::default());
     let mut busy_since: Option<Instant> = None;
     let mut latest: (String, Instant) = (String::new(), Instant::now());
     loop {

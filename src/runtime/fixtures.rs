@@ -1,5 +1,7 @@
 //! Small helpers that the unit tests of the monitors and the servers share.
 
+#![allow(clippy::unwrap_used, reason = "only tests use this module")]
+
 use std::fs;
 use std::path::Path;
 use std::time::Duration;

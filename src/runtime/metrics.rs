@@ -16,7 +16,7 @@ const BOUNDS_US: [u64; 11] =
     [100, 250, 1_000, 2_500, 10_000, 25_000, 100_000, 250_000, 1_000_000, 2_500_000, 10_000_000];
 
 /// A number that only grows.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
@@ -34,7 +34,7 @@ impl Counter {
 }
 
 /// A histogram of durations.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Durations {
     /// One count per bucket. The last one is for durations above all bounds.
     counts: [Counter; BOUNDS_US.len() + 1],

@@ -105,12 +105,14 @@ pub struct Status {
     due: Mutex<Instant>,
 }
 
-impl Status {
-    pub fn new() -> Self {
+impl Default for Status {
+    fn default() -> Self {
         let line = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
         Self { due: Mutex::new(Instant::now() + Self::interval(&line)), line }
     }
+}
 
+impl Status {
     fn interval(line: &ProgressBar) -> Duration {
         Duration::from_millis(if line.is_hidden() { 10_000 } else { 100 })
     }

@@ -290,7 +290,7 @@ impl Reader {
     /// # Errors
     ///
     /// Returns I/O errors, except that unreadable sectors count as damage.
-    pub fn next(&mut self) -> io::Result<Option<Part>> {
+    pub fn next_part(&mut self) -> io::Result<Option<Part>> {
         unless_damaged(PATH, retry_read(|| self.try_next()))
     }
 
@@ -392,7 +392,7 @@ mod tests {
     fn read(disk: &SimDisk) -> Vec<Part> {
         let file = disk.open(PATH, Access::Cached).unwrap();
         let mut reader = Reader::open(file).unwrap().expect("a backup");
-        std::iter::from_fn(|| reader.next().unwrap()).collect()
+        std::iter::from_fn(|| reader.next_part().unwrap()).collect()
     }
 
     /// Writes an initial copy in two parts, followed by `changes` further parts.
@@ -482,7 +482,7 @@ mod tests {
         let disk = SimDisk::new(1 << 30);
         drop(written(&disk, 3));
         let mut reader = Reader::open(disk.open(PATH, Access::Cached).unwrap()).unwrap().unwrap();
-        let ends = std::iter::from_fn(|| reader.next().unwrap().map(|_| reader.at as usize));
+        let ends = std::iter::from_fn(|| reader.next_part().unwrap().map(|_| reader.at as usize));
         let ends: Vec<usize> = ends.collect();
         assert_eq!(ends.len(), 5);
         for byte in (HEADER_BYTES..ends[4]).step_by(97) {

@@ -70,7 +70,7 @@ impl Reporter {
             return Ok(None);
         };
         let (mut roster, mut pending, mut last) = (BTreeMap::new(), Vec::new(), None);
-        while let Some(part) = reader.next()? {
+        while let Some(part) = reader.next_part()? {
             let is_wanted =
                 |(key, _): &Change| prefixes.iter().any(|prefix| key.starts_with(prefix));
             pending.extend(part.changes.into_iter().filter(is_wanted));
@@ -91,7 +91,7 @@ impl Reporter {
         reader.at = reader.at.max(offset.min(end));
         let (mut changes, enough) = (Vec::new(), end.min(reader.at + REPLY_BYTES));
         while reader.at < enough {
-            changes.extend(reader.next()?.ok_or_else(gone)?.changes);
+            changes.extend(reader.next_part()?.ok_or_else(gone)?.changes);
         }
         Ok((changes, reader.at))
     }

@@ -60,7 +60,7 @@ pub struct Check {
 /// Waits until no server is scanning its disk. Until then, a server cannot tell a missing shard
 /// from one that it has yet to find.
 async fn wait_for_scans(admin: &Admin) -> anyhow::Result<()> {
-    let (line, mut has_waited) = (print::Status::new(), false);
+    let (line, mut has_waited) = (print::Status::default(), false);
     while let Some(scan) = summary::scans(&admin.status().await?).next() {
         if !std::mem::replace(&mut has_waited, true) {
             print::note("the check begins when all servers have scanned their disks");
@@ -93,7 +93,7 @@ impl Check {
 
     /// Checks the monitors' own records.
     pub async fn records(&mut self) -> anyhow::Result<()> {
-        let (mut cursor, mut status) = (Some(Vec::new()), print::Status::new());
+        let (mut cursor, mut status) = (Some(Vec::new()), print::Status::default());
         while let Some(at) = cursor {
             let answer = self.admin.ask(&Request::Check { cursor: at }).await?;
             let Response::Checked { records, problems, cursor: next } = answer else {
@@ -102,7 +102,7 @@ impl Check {
             self.records += records;
             if !problems.is_empty() {
                 // This clears the progress line, which the problems would overwrite.
-                status = print::Status::new();
+                status = print::Status::default();
             }
             for problem in problems {
                 self.problem(problem);

@@ -68,7 +68,7 @@ fn examine(path: &Path) -> io::Result<Option<Backup>> {
     };
     let Some(mut reader) = Reader::open(file)? else { return Ok(None) };
     let mut last = None;
-    while let Some(part) = reader.next()? {
+    while let Some(part) = reader.next_part()? {
         if part.progress.is_whole() {
             last = Some((part.progress.at, part.time, reader.at));
         }
@@ -93,7 +93,7 @@ impl Backup {
         watch.begins("reading names", Some(self.end));
         while reader.at < self.end {
             let before = reader.at;
-            let part = reader.next().map_err(failed)?;
+            let part = reader.next_part().map_err(failed)?;
             let part = part.ok_or_else(|| RescueError::BadBackup(self.path.clone()))?;
             // Keep the order, so that the later of two changes to a key wins.
             let changes = part.changes.into_iter();

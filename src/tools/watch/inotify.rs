@@ -112,7 +112,8 @@ impl Notifier {
             quoted(&self.watcher.dir)
         ));
         self.has_gap = false;
-        let (since, status) = (self.complete_until - CTIME_MARGIN_SECONDS, print::Status::new());
+        let (since, status) =
+            (self.complete_until - CTIME_MARGIN_SECONDS, print::Status::default());
         let (mut left, mut ancestors, mut count) = (vec![PathBuf::new()], BTreeSet::new(), 0_u64);
         while let Some(path) = left.pop() {
             count += 1;

@@ -1,6 +1,8 @@
 //! Fake monitors on loopback for tests. They announce a leader on demand, and answer, refuse or
 //! ignore calls.
 
+#![allow(clippy::unwrap_used, reason = "only tests use this module")]
+
 use std::sync::Arc;
 
 use bytes::Bytes;

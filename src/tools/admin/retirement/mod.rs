@@ -243,7 +243,7 @@ impl<'a> Retirement<'a> {
     }
 
     async fn wait_until_drained(&self) -> anyhow::Result<()> {
-        let progress = print::Status::new();
+        let progress = print::Status::default();
         let (mut fewest, mut since) = (u64::MAX, Instant::now());
         loop {
             let fleet = Fleet::of(self.admin).await?;
