@@ -1,5 +1,5 @@
 //! Reads the log of a monitor that is not running, and founds a new group on an existing state.
-//! Both serve `okapifs recover`.
+//! `okapifs recover` needs both.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -212,14 +212,14 @@ async fn begin(
         let (credentials, tls) = (config.credentials.clone(), config.dir.join("tls"));
         Renewal::new(credentials, tls, config.monitors.clone()).until_valid().await;
     }
-    migration::decide(peers).await?;
+    let log_dir = config.dir.join("raft");
+    migration::decide(peers, &log_dir).await?;
     let incarnation = join::incarnation(config, peers).await?;
     peers.links.at_incarnation(incarnation);
     let dispatcher = Arc::new(Dispatcher::new(Arc::clone(peers)));
     let credentials = config.credentials.clone();
     let serving =
         task::spawn(listener.serve(credentials, incarnation, Arc::clone(&dispatcher), shutdown));
-    let log_dir = config.dir.join("raft");
     let id = join::settle(config, peers, &log_dir).await?;
     peers.links.is_member(id);
     let address = peers.profile.address.clone();

@@ -21,6 +21,7 @@ use futures::future::join_all;
 use super::peers::Peers;
 use crate::namespace::query;
 use crate::namespace::records::MonitorState;
+use crate::raft::{Raft, offline};
 use crate::service::config::RunError;
 use crate::store::StoreError;
 use okapifs_protocol::crypto::Role;
@@ -41,7 +42,7 @@ enum Finding {
 }
 
 /// Decides whether this monitor migrates. Call this before it serves its peers.
-pub(crate) async fn decide(peers: &Peers) -> Result<(), RunError> {
+pub(crate) async fn decide(peers: &Peers, log_dir: &Path) -> Result<(), RunError> {
     if !is_outdated(peers)? {
         return Ok(());
     }
@@ -53,6 +54,9 @@ pub(crate) async fn decide(peers: &Peers) -> Result<(), RunError> {
             Err(RunError::HeldDuringMigration { level })
         }
         Finding::Migrates => {
+            if let Some(member) = old_mount(peers, log_dir)? {
+                return Err(RunError::OlderProgram { member, level });
+            }
             log::info!("the cluster is at level {level}, and is migrated once a monitor leads");
             peers.links.set_migrating(true);
             Ok(())
@@ -81,9 +85,17 @@ fn is_outdated(peers: &Peers) -> Result<bool, StoreError> {
 
 /// Names an older mount that still runs on this machine. It may hold unsaved writes, which only an
 /// older cluster can take. Mounts do not listen, so those of other machines go unnoticed.
-fn old_mount(peers: &Peers) -> Result<Option<String>, StoreError> {
-    let open = query::sessions(&*peers.store)?.into_iter().map(|(_, session)| session.client);
-    let evicted = query::evicted_mounts(&*peers.store)?.into_iter().map(|(_, gone)| gone.client);
+fn old_mount(peers: &Peers, log_dir: &Path) -> Result<Option<String>, RunError> {
+    if !Raft::has_log(log_dir)? {
+        return Ok(None);
+    }
+    // The store of a killed monitor lacks the latest sessions.
+    let state = offline::replay(log_dir, &*peers.store)?;
+    if query::level(&state)? >= Levels::OURS.oldest {
+        return Ok(None);
+    }
+    let open = query::sessions(&state)?.into_iter().map(|(_, session)| session.client);
+    let evicted = query::evicted_mounts(&state)?.into_iter().map(|(_, gone)| gone.client);
     let is_alive = |client: &ClientInfo| {
         // A new mount in the same place takes the same lock, but has another process ID.
         node().is_ok_and(|here| client.boot == here.boot)
@@ -108,7 +120,7 @@ async fn greet_members(peers: &Peers) -> Result<Finding, StoreError> {
     let greetings = members.iter().map(|(role, _, address)| {
         Connection::greet(address, &peers.credentials, *role, newest, ANSWER_TIMEOUT)
     });
-    let mut finding = old_mount(peers)?.map_or(Finding::Migrates, Finding::StillRuns);
+    let mut finding = Finding::Migrates;
     for ((role, name, address), answer) in members.iter().zip(join_all(greetings).await) {
         let Err(ConnectError::OtherLevels { theirs, .. }) = answer else { continue };
         // The lowest level that a monitor accepts is its cluster's level.
