@@ -11,15 +11,19 @@
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
+mod common;
+
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::PathBuf;
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Parser;
+
+use common::driver::Driver;
 
 const FILES_PER_DIRECTORY: u64 = 1000;
 const CHANGED: u64 = 100;
@@ -49,18 +53,10 @@ struct Arguments {
     bench: bool,
 }
 
-/// A directory with a running cluster, which is mounted at `one` and `two`.
-struct Lab {
-    dir: tempfile::TempDir,
-    program: PathBuf,
-}
-
 fn main() -> anyhow::Result<()> {
     let Arguments { files, rounds, dir, program, .. } = Arguments::parse();
-    let dir = tempfile::Builder::new().prefix("okapifs-backups-").tempdir_in(dir)?;
-    let lab = Lab { dir, program: program.canonicalize()? };
-    lab.run("okapifs up cluster --detach --mount one --mount two")?;
-    let tree = lab.dir.path().join("one/tree");
+    let lab = Driver::up(&program, &dir, "--mount one --mount two")?;
+    let tree = lab.dir.join("one/tree");
     let path = |number: u64| tree.join(format!("{}/{number}", number / FILES_PER_DIRECTORY));
     for number in 0..files {
         if number % FILES_PER_DIRECTORY == 0 {
@@ -95,29 +91,13 @@ fn main() -> anyhow::Result<()> {
     lab.measure("du -s one/tree")
 }
 
-impl Lab {
-    fn words<'a>(&'a self, line: &'a str) -> impl Iterator<Item = &'a Path> {
-        line.split(' ').map(|word| if word == "okapifs" { &self.program } else { Path::new(word) })
-    }
-
-    fn command(&self, line: &str) -> Command {
-        let mut command = Command::new("env");
-        command.args(self.words(line)).current_dir(&self.dir).stdout(Stdio::null());
-        command
-    }
-
-    fn run(&self, line: &str) -> anyhow::Result<()> {
-        ensure!(self.command(line).status()?.success(), "`{line}` has failed");
-        Ok(())
-    }
-
+impl Driver {
     /// Prints the time that a command takes, and its peak memory.
     fn measure(&self, line: &str) -> anyhow::Result<()> {
-        let began = Instant::now();
-        self.run(&format!("time -f %M -o memory {line}"))?;
-        let seconds = began.elapsed().as_secs_f64();
-        let kib: u64 = fs::read_to_string(self.dir.path().join("memory"))?.trim().parse()?;
-        println!("{line:<48}{seconds:>10.2}{:>8}", kib >> 10);
+        self.run(&format!("time -f %e,%M -o costs {line}"))?;
+        let costs = fs::read_to_string(self.dir.join("costs"))?;
+        let (seconds, kib) = costs.trim().split_once(',').context("this is not GNU time")?;
+        println!("{line:<48}{seconds:>10}{:>8}", kib.parse::<u64>()? >> 10);
         Ok(())
     }
 
@@ -128,7 +108,7 @@ impl Lab {
         thread::scope(|scope| {
             let load = scope.spawn(|| {
                 while let Some(line) = line.filter(|_| !is_over.load(Ordering::Relaxed)) {
-                    let mut child = self.command(line).spawn()?;
+                    let mut child = self.command(line).stdout(Stdio::null()).spawn()?;
                     while child.try_wait()?.is_none() && !is_over.load(Ordering::Relaxed) {
                         thread::sleep(Duration::from_millis(10));
                     }
@@ -145,7 +125,7 @@ impl Lab {
     }
 
     fn time_changes(&self) -> anyhow::Result<Vec<Duration>> {
-        let (dir, began, mut times) = (self.dir.path().join("two"), Instant::now(), Vec::new());
+        let (dir, began, mut times) = (self.dir.join("two"), Instant::now(), Vec::new());
         while began.elapsed() < PROBE_TIME {
             let since = Instant::now();
             rustix::fs::chmod(&dir, (0o750 + times.len() as u32 % 2).into())?;
@@ -153,12 +133,5 @@ impl Lab {
         }
         times.sort();
         Ok(times)
-    }
-}
-
-impl Drop for Lab {
-    fn drop(&mut self) {
-        // The command prints its own errors.
-        self.run("okapifs down cluster").ok();
     }
 }

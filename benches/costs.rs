@@ -12,14 +12,16 @@
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
+mod common;
+
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, ensure};
 use clap::Parser;
-use serde_json::Value;
+
+use common::driver::{Driver, output};
 
 #[derive(Parser, Debug)]
 struct Arguments {
@@ -48,7 +50,7 @@ const WORK: &[(&str, usize, &str)] = &[
 
 fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
-    let pids = pids(&arguments.cluster)?;
+    let pids = Driver::new(env!("CARGO_BIN_EXE_okapifs").as_ref(), &arguments.cluster)?.pids("")?;
     println!("{:<28} {:>9} {:>9} {:>9}", "EACH", "MESSAGES", "SWITCHES", "CPU-us");
     for (what, mount, line) in WORK {
         let mount = &arguments.mounts[*mount];
@@ -67,24 +69,9 @@ fn main() -> anyhow::Result<()> {
     Ok(fs::remove_dir_all(arguments.mounts[0].join("costs"))?)
 }
 
-fn output(command: &mut Command) -> anyhow::Result<Vec<u8>> {
-    let output = command.output()?;
-    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(output.stdout)
-}
-
-fn pids(cluster: &Path) -> anyhow::Result<Vec<u64>> {
-    let mut status = Command::new(env!("CARGO_BIN_EXE_okapifs"));
-    let status: Value = serde_json::from_slice(&output(
-        status.args(["status", "--json", "--cluster"]).arg(cluster),
-    )?)?;
-    let units = status["units"].as_array().context("it is no directory of `okapifs up`")?;
-    Ok(units.iter().filter_map(|unit| unit["pid"].as_u64()).collect())
-}
-
 /// Returns the messages, context switches and CPU nanoseconds so far, for the mount and each
 /// thread.
-fn counts(mount: &Path, pids: &[u64]) -> anyhow::Result<HashMap<PathBuf, [u64; 3]>> {
+fn counts(mount: &Path, pids: &[u32]) -> anyhow::Result<HashMap<PathBuf, [u64; 3]>> {
     let mut stats = [0; 1024];
     let length = rustix::fs::getxattr(mount, "user.okapifs.stats", &mut stats)?;
     let mut messages = 0;

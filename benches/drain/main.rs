@@ -17,17 +17,18 @@
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
-mod cluster;
+#[path = "../common/mod.rs"]
+mod common;
 mod work;
 
 use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use clap::Parser;
 
-use cluster::Cluster;
+use common::driver::{Driver, server};
 use work::{Work, Worker};
 
 #[derive(Parser, Debug)]
@@ -57,6 +58,9 @@ struct Arguments {
     bench: bool,
 }
 
+const SERVERS: u32 = 4;
+/// The size of a shard, when a stripe of 8 MiB has two data shards.
+const SHARD_MIB: f64 = 4.0;
 /// How long nobody works while the server is drained.
 const IDLE: Duration = Duration::from_secs(2);
 
@@ -70,32 +74,41 @@ struct Figures {
 
 fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
-    let cluster = Cluster::start(&arguments.program, &arguments.dir)?;
-    let mut worker = Worker::new(&cluster.mount(), arguments.mib)?;
+    let flags = format!("--servers {SERVERS} --mount mnt");
+    let cluster = Driver::up(&arguments.program, &arguments.dir, &flags)?;
+    let mut worker = Worker::new(&cluster.dir.join("mnt"), arguments.mib)?;
     let time = Duration::from_secs(arguments.seconds);
     let mut all: Vec<Figures> = Work::ALL.iter().map(|_| Figures::default()).collect();
     let mut idle = Vec::new();
     for round in 0..arguments.rounds {
-        cluster.wait_until_whole()?;
+        cluster.wait_for_status("no shard moves", |status| Ok(status["rebuild"].is_null()))?;
         for (work, figures) in Work::ALL.into_iter().zip(&mut all) {
             figures.alone.push(worker.work(work, time)?);
         }
-        let server = cluster.drain(round)?;
+        let name = format!("server-{}", 1 + round % SERVERS);
+        cluster.run(&format!("okapifs server drain {name}"))?;
+        cluster.wait_for_status("shards move", |status| Ok(!status["rebuild"].is_null()))?;
         for (work, figures) in Work::ALL.into_iter().zip(&mut all) {
-            let (before, since) = (cluster.moved_mib()?, Instant::now());
+            let (before, since) = (moved_mib(&cluster)?, Instant::now());
             figures.beside.push(worker.work(work, time)?);
-            figures.drained.push((cluster.moved_mib()? - before) / since.elapsed().as_secs_f64());
+            figures.drained.push((moved_mib(&cluster)? - before) / since.elapsed().as_secs_f64());
         }
-        let (before, since) = (cluster.moved_mib()?, Instant::now());
+        let (before, since) = (moved_mib(&cluster)?, Instant::now());
         thread::sleep(IDLE);
-        idle.push((cluster.moved_mib()? - before) / since.elapsed().as_secs_f64());
-        if cluster.is_empty(&server)? {
-            bail!("{server} was empty before the round was over: there has to be more (--mib)");
+        idle.push((moved_mib(&cluster)? - before) / since.elapsed().as_secs_f64());
+        if server(&cluster.status()?, &name)?["shards_left"] == 0 {
+            bail!("{name} was empty before the round was over: there has to be more (--mib)");
         }
-        cluster.undo_drain(&server)?;
+        cluster.run(&format!("okapifs server drain {name} --undo"))?;
     }
     print(&all, &idle);
     Ok(())
+}
+
+/// Returns how much the cluster has moved since it was created.
+fn moved_mib(cluster: &Driver) -> anyhow::Result<f64> {
+    let shards = cluster.status()?["rebuild"]["shards_done"].as_f64();
+    Ok(shards.context("nothing is being moved any more")? * SHARD_MIB)
 }
 
 fn print(all: &[Figures], idle: &[f64]) {

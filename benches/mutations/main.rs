@@ -21,9 +21,9 @@
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
-mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
+mod failover;
 mod load;
 mod process;
 
@@ -33,9 +33,10 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::Parser;
 
-use cluster::Cluster;
 use common::client::Client;
+use common::driver::Driver;
 use common::processes::{Cpu, memory};
+use failover::Cluster;
 use load::{Load, Step};
 use process::Monitor;
 
@@ -131,7 +132,8 @@ async fn run(arguments: &Arguments) -> anyhow::Result<()> {
 
 /// A cluster that runs already.
 async fn running(arguments: &Arguments, dir: &Path) -> anyhow::Result<()> {
-    let pids = cluster::monitors(dir)?;
+    let driver = Driver::new(&arguments.program, dir)?;
+    let pids = driver.pids("monitor-")?;
     let client = Client::open(dir).await?;
     let (cpu, since) = (Cpu::of(&pids)?, Instant::now());
     let load = Load::prepare(client, arguments.files, arguments.batch, arguments.requests).await?;
@@ -147,7 +149,7 @@ async fn running(arguments: &Arguments, dir: &Path) -> anyhow::Result<()> {
     let Some(mount) = &arguments.mount else {
         return Ok(());
     };
-    let cluster = Cluster { program: &arguments.program, dir, mount };
+    let cluster = Cluster { driver, mount };
     tokio::task::block_in_place(|| kill(arguments, &cluster))
 }
 

@@ -5,26 +5,25 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use rustix::process::Signal;
-use serde_json::Value;
 
-use crate::command::output;
 use crate::common::client::monitors;
-use crate::common::processes::{processes, signal};
+use crate::common::driver::Driver;
+use crate::common::processes::signal;
+use crate::common::waits;
 use crate::disk::Disk;
-use crate::waits;
 
 pub(crate) const MOUNT: &str = "mount";
 const LOG_LINES_SHOWN: usize = 20;
 
 pub(crate) struct Cluster {
-    /// Commands run in this directory. It contains `cluster/`, `mnt/` and the disk images.
-    pub(crate) dir: PathBuf,
-    pub(crate) program: PathBuf,
+    /// Its directory contains `cluster/`, `mnt/` and the disk images.
+    driver: Driver,
     /// The disk of `server-1` comes first.
     pub(crate) disks: Vec<Disk>,
     /// The number of servers, including mocks.
@@ -32,37 +31,26 @@ pub(crate) struct Cluster {
     children: BTreeMap<String, Child>,
 }
 
+impl Deref for Cluster {
+    type Target = Driver;
+
+    fn deref(&self) -> &Driver {
+        &self.driver
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut Driver {
+        &mut self.driver
+    }
+}
+
 impl Cluster {
     pub(crate) fn new(dir: PathBuf, program: &Path, servers: usize) -> anyhow::Result<Self> {
         fs::create_dir_all(dir.join("mnt"))?;
-        let (program, disks, children) = (program.to_owned(), Vec::new(), BTreeMap::new());
-        Ok(Self { dir, program, disks, servers, children })
-    }
-
-    /// Returns the node's directory.
-    pub(crate) fn root(&self) -> PathBuf {
-        self.dir.join("cluster")
-    }
-
-    /// Prepares a command whose words are separated by spaces. `okapifs` is the measured program.
-    pub(crate) fn command(&self, line: &str) -> Command {
-        let mut words = line.split(' ');
-        let mut command = match words.next().unwrap_or_default() {
-            "okapifs" => Command::new(&self.program),
-            other => Command::new(other),
-        };
-        command.args(words).current_dir(&self.dir).stdin(Stdio::null());
-        command.env("OKAPIFS_CLUSTER", self.root()).env("OKAPIFS_MONITOR_REBUILD_AFTER_S", "0");
-        command
-    }
-
-    /// Runs a command that must succeed, and returns its output.
-    pub(crate) fn run(&self, line: &str) -> anyhow::Result<String> {
-        output(&mut self.command(line))
-    }
-
-    pub(crate) fn status(&self) -> anyhow::Result<Value> {
-        Ok(serde_json::from_str(&self.run("okapifs status --json")?)?)
+        let mut driver = Driver::new(program, &dir.join("cluster"))?;
+        driver.variables = &[("OKAPIFS_MONITOR_REBUILD_AFTER_S", "0")];
+        Ok(Self { driver, disks: Vec::new(), servers, children: BTreeMap::new() })
     }
 
     /// Returns the names of the node's directories that begin with `role`.
@@ -74,12 +62,6 @@ impl Cluster {
         names.retain(|name| name.starts_with(role));
         names.sort();
         Ok(names)
-    }
-
-    /// Returns the processes whose names begin with `role`, whoever started them.
-    pub(crate) fn pids(&self, role: &str) -> anyhow::Result<Vec<u32>> {
-        let all = processes(&self.root())?.into_iter();
-        Ok(all.filter_map(|(name, pid)| name.starts_with(role).then_some(pid)).collect())
     }
 
     /// Starts all members with this role that are not running, and waits until they are ready.
@@ -179,12 +161,6 @@ impl Cluster {
     fn log(&self, name: &str) -> PathBuf {
         self.root().join(format!("logs/{name}.log"))
     }
-}
-
-/// Returns a server's entry in the output of `status --json`.
-pub(crate) fn server<'a>(status: &'a Value, name: &str) -> anyhow::Result<&'a Value> {
-    let mut servers = status["servers"].as_array().into_iter().flatten();
-    servers.find(|one| one["name"] == name).with_context(|| format!("status omits {name}"))
 }
 
 pub(crate) fn remove_if_exists(file: &Path) -> anyhow::Result<()> {

@@ -1,17 +1,15 @@
 //! Runs commands, and measures their own CPU time and memory, and the data that they move.
 
 use std::fs;
-use std::iter::once;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
-use tempfile::NamedTempFile;
+use anyhow::ensure;
 
 use crate::cluster::Cluster;
 use crate::common::processes::{Cpu, memory};
+use crate::common::waits;
+use crate::costs;
 use crate::report::Figures;
-use crate::{costs, waits};
 
 pub(crate) const MIB: f64 = (1 << 20) as f64;
 /// Work that reads or copies all data stops after this time, or after this many bytes. An
@@ -22,22 +20,6 @@ const COPY_BYTES: u64 = if cfg!(debug_assertions) { 128 << 20 } else { 1 << 30 }
 const FIRST_BYTES: u64 = 256 << 10;
 /// A check that is expected to find problems. Its path sets it apart from those that must pass.
 pub(crate) const LIST_LOST: &str = "okapifs check mnt";
-
-/// Runs a command that must succeed, and returns its output.
-pub(crate) fn output(command: &mut Command) -> anyhow::Result<String> {
-    let (stdout, stderr) = (NamedTempFile::new()?, NamedTempFile::new()?);
-    let words = Vec::from_iter(once(command.get_program()).chain(command.get_args()));
-    let line = format!("{:?}", words.join(" ".as_ref()));
-    command.stdout(stdout.reopen()?).stderr(stderr.reopen()?);
-    let mut child = command.spawn().with_context(|| format!("{line} cannot be run"))?;
-    let ended = waits::closely(&format!("{line} has ended"), || Ok(child.try_wait()?.is_some()));
-    child.kill()?;
-    let status = child.wait()?;
-    ended?;
-    let (stdout, stderr) = (fs::read_to_string(stdout)?, fs::read_to_string(stderr)?);
-    ensure!(status.success(), "{line} has failed: {}", (stderr + &stdout).trim());
-    Ok(stdout)
-}
 
 /// The progress of work that reads or copies all data.
 pub(crate) struct Transfer {

@@ -8,8 +8,9 @@ use std::{fs, io};
 use anyhow::Context;
 use rustix::fs::{Advice, fadvise, syncfs};
 
-use crate::command::output;
-use crate::{sandbox, waits};
+use crate::common::driver::output;
+use crate::common::waits;
+use crate::sandbox;
 
 /// The operations that a hard disk makes in a second.
 pub(crate) const HARD_DISK: u32 = 150;

@@ -28,8 +28,8 @@ mod mocks;
 mod opens;
 mod report;
 mod sandbox;
+mod settling;
 mod steps;
-mod waits;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -45,6 +45,10 @@ struct Arguments {
     /// The smaller of the two sizes. Below 500, linear costs are too small to be noticed.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(100..))]
     stripes: u64,
+
+    /// Omit the larger size, and with it the checks on growth.
+    #[arg(long)]
+    one_size: bool,
 
     /// Run only these steps.
     #[arg(long, value_name = "STEP", value_delimiter = ',')]
@@ -104,8 +108,9 @@ fn run(arguments: &Arguments, dir: &Path) -> anyhow::Result<ExitCode> {
         steps: arguments.steps(),
     };
     let (began, mut report) = (Instant::now(), Report::default());
-    for stripes in [arguments.stripes, 10 * arguments.stripes] {
-        plan.run(stripes, &mut report);
+    plan.run(arguments.stripes, &mut report);
+    if !arguments.one_size {
+        plan.run(10 * arguments.stripes, &mut report);
     }
     report.print_table();
     let mut omitted = Step::value_variants().to_vec();

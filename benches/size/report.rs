@@ -139,7 +139,7 @@ impl Row {
         }
     }
 
-    /// Prints the figures of a step that has failed at the other size.
+    /// Prints the figures of a step that has failed at the other size, or has not run at it.
     fn print_only_size(&self) {
         for Measurement { stripes, figures, .. } in &self.sizes {
             println!("{} (only at {stripes} stripes)", self.name);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::waits;
+use crate::common::waits;
 
 /// The sandbox's first process. It is a shell, because it must also reap orphaned daemons.
 const INIT: &str = r#"

@@ -78,7 +78,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
             is_ended.store(asked.is_ok(), Ordering::Relaxed);
         }
     }));
-    let (mut undo, mut all, mut failed) = (Undo::new(), Vec::new(), 0);
+    let (mut undo, mut all, mut failed) = (Undo::default(), Vec::new(), 0);
     let mut ended = Ok(());
     for path in &arguments.paths {
         match restore(&std::path::absolute(path)?, arguments, cluster, &mut undo, &is_ended) {

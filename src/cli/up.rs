@@ -121,7 +121,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let before: Vec<Unit> = dir.running().into_iter().map(|(unit, _)| unit).collect();
     admin::block_on(async {
         let mut supervision = supervise(&dir, arguments, stopped).await?;
-        let deadline = Deadline::new();
+        let deadline = Deadline::default();
         let works = tokio::select! {
             works = wait_until_all_works(&dir, &deadline) => works,
             never = deadline.extend_while_monitors_load(&dir) => match never {},
@@ -358,7 +358,7 @@ fn first_step(dir: &NodeDir, cluster: &find::Cluster) -> anyhow::Result<String> 
 
 /// Returns a login link if the agent runs the web UI. The UI may be disabled.
 async fn link(dir: &NodeDir) -> anyhow::Result<Option<String>> {
-    let units = readiness::agent(dir, &Deadline::new()).await?.status().await?;
+    let units = readiness::agent(dir, &Deadline::default()).await?.status().await?;
     match units.iter().any(|unit| role(unit) == Some(Role::Gui)) {
         true => links::get(dir).await.map(Some),
         false => Ok(None),

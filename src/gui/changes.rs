@@ -196,7 +196,7 @@ pub(super) async fn rollback(app: Shared, Json(change): Json<Change>) -> Answer 
             let (mount, name) = (target.mountpoint.clone(), name.to_owned());
             runtime.block_on(host.ask(Question::Snapshot { mount, directory, name })).map(drop)
         };
-        let mut undo = Undo::new();
+        let mut undo = Undo::default();
         undo.secure(&job, &take, watcher)?;
         completed(&job.run(watcher)?, Some(&undo))
     };

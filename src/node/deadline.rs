@@ -43,11 +43,13 @@ pub(super) enum Stage {
     CatchingUp { lag: Reverse<u64> },
 }
 
-impl Deadline {
-    pub fn new() -> Self {
+impl Default for Deadline {
+    fn default() -> Self {
         Self { at: Cell::new(Instant::now() + READY_TIMEOUT), furthest: RefCell::default() }
     }
+}
 
+impl Deadline {
     pub(super) fn has_passed(&self) -> bool {
         Instant::now() > self.at.get()
     }
@@ -78,7 +80,7 @@ impl Deadline {
             match loading.is_empty() {
                 true => progress = None,
                 false => {
-                    progress.get_or_insert_with(print::Status::default).show(loading.join("; "))
+                    progress.get_or_insert_with(print::Status::default).show(loading.join("; "));
                 }
             }
         }
@@ -103,7 +105,7 @@ mod tests {
     fn only_a_stage_that_a_monitor_has_never_reached_extends_the_deadline() {
         let loading = |mib| Stage::Loading { mib };
         let behind = |lag| Stage::CatchingUp { lag: Reverse(lag) };
-        let deadline = Deadline::new();
+        let deadline = Deadline::default();
         for (monitor, stage, extends) in [
             ("monitor-1", loading(9), true),
             ("monitor-1", loading(0), false),

@@ -166,7 +166,7 @@ fn has_failed(unit: &UnitStatus) -> bool {
 /// sentence.
 async fn wait_for_members(dir: &NodeDir, servers: Vec<String>) -> anyhow::Result<Option<String>> {
     let cluster = find::configured(&dir.client())?;
-    let (deadline, progress, logs) = (Deadline::new(), print::Status::default(), dir.logs());
+    let (deadline, progress, logs) = (Deadline::default(), print::Status::default(), dir.logs());
     loop {
         let outcome = match check_members(dir, &cluster, &servers).await {
             Ok(None) => return Ok(None),

@@ -149,5 +149,7 @@ mod tests {
         let rows = [vec!["ID", "NAME"], vec!["1234", "a"]];
         let rows = rows.map(|row| row.into_iter().map(str::to_owned).collect());
         assert_eq!(aligned(&rows), ["ID    NAME", "1234  a"]);
+        let rows = ["写真", "e\u{301}"].map(|name| vec![name.to_owned(), "a".to_owned()]);
+        assert_eq!(aligned(&rows), ["写真  a", "e\u{301}     a"]);
     }
 }

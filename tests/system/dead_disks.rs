@@ -3,9 +3,13 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+
+use rustix::fs::{major, minor};
+use tempfile::TempPath;
 
 use crate::common::cluster::{Cluster, success, text};
 use crate::common::disks::{shut_down, unmount};
@@ -27,7 +31,7 @@ tests![
     a_dead_boot_disk_is_not_blamed_on_the_data_disk: Waits,
     check_notices_a_truncated_pack: Quick,
     a_new_disk_that_was_not_mounted_is_pointed_out,
-    the_kernels_serial_number_is_shown,
+    the_drives_serial_number_is_shown,
 ];
 
 const ALERT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -203,15 +207,18 @@ fn a_new_disk_that_was_not_mounted_is_pointed_out() {
 }
 
 /// Only NVMe and virtio drives have such a file. On others, any answer passes.
-fn the_kernels_serial_number_is_shown() {
+/// A loop device has no serial number, so the test gives it one in udev's database.
+fn the_drives_serial_number_is_shown() {
     let mut machines = Machines::new(0);
+    let device = fs::metadata(machines.format_disk("host1", "ext4")).expect("mounted").dev();
+    let entry = format!("/run/udev/data/b{}:{}", major(device), minor(device));
+    fs::create_dir_all("/run/udev/data").expect("made");
+    fs::write(&entry, "E:ID_SERIAL_SHORT=WD-4711\n").expect("written");
+    let _removed_at_the_end = TempPath::try_from_path(entry).expect("an absolute path");
     machines.init();
-    let script = r#"set -- $(lsblk -slno KNAME,TYPE "$(findmnt -vno SOURCE -T .)" | grep ' disk')
-        [ $# = 2 ] && grep -hs . /sys/block/$1/serial /sys/block/$1/device/serial; true"#;
-    let serial = shell(machines.scratch(), script);
-    wait_until(&format!("the list shows {serial:?}"), SLOW, || {
+    wait_until("the list shows the serial number", SLOW, || {
         let list = machines.have_done(1, &["machine", "list"]);
-        if list.contains("server-1") && list.contains(serial.trim()) { Ok(()) } else { Err(list) }
+        if list.contains("WD-4711") { Ok(()) } else { Err(list) }
     });
 }
 

@@ -11,7 +11,8 @@ use okapifs_protocol::types::Width;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::bench::Bench;
-use crate::cluster::{Cluster, MOUNT, server};
+use crate::cluster::{Cluster, MOUNT};
+use crate::common::driver::server;
 use crate::disk::Disk;
 use crate::fill::{Filler, Shard};
 

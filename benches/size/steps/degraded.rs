@@ -6,8 +6,9 @@ use rustix::process::Signal;
 
 use super::starts::CACHE;
 use crate::bench::Bench;
-use crate::cluster::{remove_if_exists, server};
+use crate::cluster::remove_if_exists;
 use crate::command::LIST_LOST;
+use crate::common::driver::server;
 use crate::report::Growth;
 
 /// The directories of a server that contain shards.

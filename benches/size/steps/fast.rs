@@ -12,12 +12,14 @@ use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
 use crate::bench::Bench;
-use crate::cluster::{Cluster, MOUNT, server};
+use crate::cluster::{Cluster, MOUNT};
 use crate::command::MIB;
+use crate::common::driver::server;
 use crate::common::processes::memory;
+use crate::common::waits;
+use crate::costs;
 use crate::disk::Disk;
 use crate::report::Growth;
-use crate::{costs, waits};
 
 pub(super) const SERVERS: usize = 4;
 /// With a lower limit, the server's other files would be much of what it reads.

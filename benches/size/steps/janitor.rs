@@ -9,9 +9,10 @@ use super::workloads::read_image;
 use crate::bench::Bench;
 use crate::cluster::Cluster;
 use crate::command::MIB;
+use crate::common::waits;
+use crate::costs;
 use crate::fill::{SNAPSHOTS, image_bytes};
 use crate::report::Growth;
-use crate::{costs, waits};
 
 /// A run consists of extents that are adjacent in both the file and a stripe.
 const RUNS_PER_MIB_MAX: f64 = 16.0;

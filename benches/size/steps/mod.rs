@@ -21,8 +21,8 @@ use anyhow::Context;
 
 use crate::bench::Bench;
 use crate::cluster::Cluster;
+use crate::common::waits;
 use crate::report::Report;
-use crate::waits;
 
 /// The steps in the order in which they run. Those that start an agent come after `Janitor`,
 /// because an agent always starts the janitor, which changes the data.

@@ -7,8 +7,8 @@ use anyhow::Context;
 use rustix::process::Signal;
 
 use crate::bench::Bench;
+use crate::common::waits;
 use crate::report::Growth;
-use crate::waits;
 
 pub(super) fn run(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     let leader = bench.cluster.wait_until_whole()?;

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::bench::Bench;
-use crate::cluster::{Cluster, remove_if_exists, server};
+use crate::cluster::{Cluster, remove_if_exists};
+use crate::common::driver::server;
 use crate::common::processes::memory;
 use crate::opens::Watch;
 use crate::report::{Figures, Growth, RECORDS, shards_per_server};

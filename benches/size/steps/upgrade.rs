@@ -15,9 +15,10 @@ use super::build;
 use crate::bench::Bench;
 use crate::cluster::Cluster;
 use crate::common::processes::{memory, signal};
+use crate::common::waits;
 use crate::disk::{Disk, HARD_DISK};
 use crate::report::{Figures, Growth};
-use crate::{command, sandbox, waits};
+use crate::{command, sandbox};
 
 const UP: &str = "okapifs up cluster --detach --mount mnt";
 const COMPARE: &str = "cmp random mnt/random";

@@ -35,13 +35,15 @@ pub struct Undo {
     history_at: Option<i64>,
 }
 
-impl Undo {
-    pub fn new() -> Self {
+impl Default for Undo {
+    fn default() -> Self {
         let now = jiff::Zoned::now().strftime("%Y%m%d-%H%M%S").to_string();
         let name = format!("before-rollback-{now}-{:04x}", SystemRandom.u128() as u16);
         Self { name, volumes: BTreeSet::new(), has_snapshot: false, history_at: None }
     }
+}
 
+impl Undo {
     /// Secures the present state of every volume that a rollback covers, if it changes anything.
     pub fn secure(
         &mut self,

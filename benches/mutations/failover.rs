@@ -1,9 +1,7 @@
-//! Controls a cluster that `okapifs up` runs: finds its processes, reads its status, and measures
-//! the effect of killing them.
+//! Measures how long programs wait when the processes of a cluster are killed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -11,33 +9,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use rustix::process::Signal;
-use serde_json::Value;
 
 use super::process;
+use crate::common::driver::{Driver, output};
 use crate::common::processes::{leader_of_whole_group, pid, processes, signal};
 
 /// Between two operations.
 const PACE: Duration = Duration::from_millis(10);
-/// Between two looks at the cluster's state, and how long it may take to be as it should.
-const LOOK: Duration = Duration::from_millis(200);
-const PATIENCE: Duration = Duration::from_secs(120);
 /// How long operations go on before and after a leader is killed.
 const CALM: Duration = Duration::from_secs(1);
 
-/// A directory of `okapifs up`, and where its filesystem is mounted.
+/// A cluster of `okapifs up`, and where its filesystem is mounted.
 pub(crate) struct Cluster<'a> {
-    pub(crate) program: &'a Path,
-    pub(crate) dir: &'a Path,
+    pub(crate) driver: Driver,
     pub(crate) mount: &'a Path,
-}
-
-/// The processes of all monitors of the cluster in `dir`.
-pub(crate) fn monitors(dir: &Path) -> anyhow::Result<Vec<u32>> {
-    Ok(processes(dir)?
-        .into_iter()
-        .filter(|(name, _)| name.starts_with("monitor-"))
-        .map(|(_, pid)| pid)
-        .collect())
 }
 
 impl Cluster<'_> {
@@ -49,7 +34,10 @@ impl Cluster<'_> {
                 let leader = self.wait_until_whole()?;
                 let renames = Renames::start(self.mount)?;
                 std::thread::sleep(CALM);
-                signal(pid(&self.dir.join("run").join(format!("{leader}.json")))?, Signal::KILL)?;
+                signal(
+                    pid(&self.driver.root().join("run").join(format!("{leader}.json")))?,
+                    Signal::KILL,
+                )?;
                 std::thread::sleep(CALM);
                 self.wait_until_whole()?;
                 renames.stop()
@@ -61,14 +49,14 @@ impl Cluster<'_> {
     /// it takes until the first rename is done.
     pub(crate) fn start_again(&self) -> anyhow::Result<Duration> {
         self.wait_until_whole()?;
-        let processes = processes(self.dir)?;
+        let processes = processes(&self.driver.root())?;
         // The agent first: it would start the others.
         let (agent, others): (Vec<_>, Vec<_>) =
             processes.into_iter().partition(|(name, _)| name == "agent");
         for (_, pid) in agent.into_iter().chain(others) {
             signal(pid, Signal::KILL)?;
         }
-        for entry in fs::read_dir(self.dir)? {
+        for entry in fs::read_dir(self.driver.root())? {
             let path = entry?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             if name.starts_with("monitor-") || name.starts_with("server-") {
@@ -76,11 +64,8 @@ impl Cluster<'_> {
             }
         }
         let since = Instant::now();
-        let mut up = Command::new(self.program);
-        up.arg("up").arg(self.dir).arg("--mount").arg(self.mount).arg("--detach");
-        if !up.stdout(Stdio::null()).status()?.success() {
-            bail!("the cluster does not start");
-        }
+        let mut up = self.driver.command("okapifs up --detach --mount");
+        output(up.arg(std::path::absolute(self.mount)?).arg(self.driver.root()))?;
         let file = Renames::file(self.mount);
         fs::File::create(&file.0)?;
         fs::rename(&file.0, &file.1)?;
@@ -89,19 +74,9 @@ impl Cluster<'_> {
 
     /// Waits until all monitors are up, vote and have caught up. Gives the name of the leader.
     fn wait_until_whole(&self) -> anyhow::Result<String> {
-        let since = Instant::now();
-        while since.elapsed() < PATIENCE {
-            let mut status = Command::new(self.program);
-            status.args(["status", "--json", "--cluster"]).arg(self.dir).stderr(Stdio::null());
-            let said = status.output()?.stdout;
-            if let Ok(said) = serde_json::from_slice::<Value>(&said)
-                && let Some(leader) = leader_of_whole_group(&said)
-            {
-                return Ok(leader.to_owned());
-            }
-            std::thread::sleep(LOOK);
-        }
-        bail!("the monitors are not whole after {} s", PATIENCE.as_secs());
+        let is_whole = |status: &_| Ok(leader_of_whole_group(status).is_some());
+        let status = self.driver.wait_for_status("the monitors are whole", is_whole)?;
+        Ok(leader_of_whole_group(&status).expect("it was just checked").to_owned())
     }
 }
 
