@@ -37,7 +37,7 @@ impl Source {
 
     /// Lines of code that are not tests.
     fn shipped_code(&self) -> impl Iterator<Item = (usize, &str)> {
-        let is_test = self.path.ends_with("tests.rs");
+        let is_test = self.path.ends_with("tests.rs") || self.path.contains("/tests/");
         let lines = self.code().filter(move |_| !is_test);
         lines.take_while(|(_, line)| {
             !line.trim().starts_with("#[cfg(test)]") && !line.contains(TESTING)
@@ -156,7 +156,7 @@ fn log_messages_await_nothing() {
 fn simulated_code_starts_tasks_and_threads_through_the_runtime() {
     let simulated = ["monitor/", "server/", "client/", "runtime/net/rpc/", "runtime/net/monitors/"];
     // The simulator replaces the on-disk store.
-    let exempt = ["monitor/store/", "/tests/", "/fake.rs"];
+    let exempt = ["monitor/store/", "/fake.rs"];
     let direct =
         ["tokio::spawn", "spawn_blocking", "task::JoinSet;", "thread::spawn", "thread::Builder"];
     let mut problems = Vec::new();

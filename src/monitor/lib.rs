@@ -6,6 +6,7 @@
 mod backup;
 pub mod counted;
 mod feed;
+mod files;
 pub mod founding;
 pub mod leases;
 pub mod metrics;

@@ -117,6 +117,7 @@ fn a_mount_that_outlives_it_stops_the_migration() {
     let reason = format!("the mount at {} still runs an older okapifs", cluster.mnt().display());
     assert!(!output.status.success() && text(&output).contains(&reason), "{}", text(&output));
 
-    cluster.install_program(&previous_program());
+    cluster.install(|path| fs::copy(previous_program(), path).map(drop));
+    cluster.up();
     file.sync_all().expect("the write is saved");
 }

@@ -134,14 +134,16 @@ fn imports_by<'a>(
     imported
 }
 
-/// Each folder of these crates has a job of its own.
+/// The client is exempt: its folders are the subjects of one filesystem, and they share its state.
 #[test]
-fn no_folders_of_the_protocol_or_the_tools_import_one_another() {
+fn no_folders_import_one_another() {
     let mut sources = sources();
-    sources.retain(|source| ["protocol", "tools"].contains(&source.crate_name()));
-    let imports = imports_by(&sources, |file| {
+    sources.retain(|source| source.crate_name() != "client");
+    let mut imports = imports_by(&sources, |file| {
         file.match_indices('/').nth(1).map_or(file, |(end, _)| &file[..end])
     });
+    // A file at the top of a crate may join its folders.
+    imports.iter_mut().filter(|(name, _)| name.ends_with(".rs")).for_each(|(_, to)| to.clear());
     none(circles(&imports).iter().map(|circle| circle.join(" and ")).collect());
 }
 

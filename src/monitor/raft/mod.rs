@@ -86,7 +86,6 @@ use flushes::Flushes;
 use hashes::Hashes;
 use heartbeats::Heartbeats;
 pub(crate) use log::LogError;
-pub(super) use log::write_file_again;
 use log::{Log, LogConfig};
 pub(crate) use membership::Group;
 use network::Network;

@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::raft::write_file_again;
+use crate::files::again::write_file_again;
 
 const START: u8 = 1;
 const ITEM: u8 = 2;

@@ -3,14 +3,14 @@
 //! Segments are read in order. Only the newest can have an unsynced tail, because a segment is
 //! started only after the previous one is durable. Only bytes after the last sync may be truncated,
 //! and the pure function [`scan`] decides where. The newest segment is read only once it is certain
-//! to be durable ([`again`](super::again)).
+//! to be durable ([`again`](crate::files::again)).
 
 use std::collections::VecDeque;
 
-use super::files::Files;
 use super::index::{Index, Segment};
 use super::record::{self, Position, SegmentHead};
-use super::{LogError, again, segment_name, spare, vote};
+use super::{LogError, segment_name, spare, vote};
+use crate::files::{Files, again};
 use okapifs_runtime::sometimes;
 
 /// The result of scanning a segment.

@@ -15,7 +15,7 @@
 //! such a torn tail, but never an acknowledged entry. Every record states how far the log was
 //! durable when the record was written. If a later record shows that a damaged one was already
 //! durable, loading recognizes the corruption and refuses the log. At start-up the newest segment
-//! is first rewritten ([`again`]), because a new sync does not repeat one that failed in the
+//! is first rewritten ([`again`](crate::files::again)), because a new sync does not repeat one that failed in the
 //! previous process.
 //!
 //! The vote and the purge position are small and rarely change, so they are kept in a file that is
@@ -36,8 +36,6 @@
 //! A gap on disk is an error in [`load`], and a message with a gap is refused before it reaches
 //! the log. Neither trips an assertion.
 
-mod again;
-mod files;
 mod full_disk;
 mod index;
 mod load;
@@ -58,8 +56,7 @@ use std::sync::mpsc;
 use parking_lot::Mutex;
 
 use super::room::Gauge;
-pub(crate) use again::write_file_again;
-use files::Files;
+use crate::files::Files;
 use full_disk::FullDisk;
 use index::{Index, Place};
 use okapifs_runtime::knob;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crc_fast::crc32_iscsi as crc;
 
 use super::LogError;
-use super::files::Files;
+use crate::files::Files;
 use okapifs_protocol::codec::fields::{u32_at, u64_at};
 pub(crate) use okapifs_protocol::types::Position;
 

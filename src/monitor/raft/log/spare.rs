@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::files::Files;
+use crate::files::Files;
 use okapifs_runtime::worker::{self, Event, Next, Queue, Thread};
 
 /// The spare's name until it is a segment.

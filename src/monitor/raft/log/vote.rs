@@ -12,8 +12,8 @@ use std::io;
 use bincode::{Decode, Encode};
 use crc_fast::{CrcAlgorithm, checksum};
 
-use super::files::Files;
 use super::{LogError, Position};
+use crate::files::Files;
 use okapifs_protocol::wire;
 pub(crate) use okapifs_protocol::wire::peers::Vote;
 

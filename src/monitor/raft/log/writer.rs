@@ -6,13 +6,13 @@ use std::sync::{Arc, mpsc};
 
 use parking_lot::Mutex;
 
-use super::files::Files;
 use super::full_disk::{FullDisk, RETRY_INTERVAL};
 use super::index::{Index, Segment};
 use super::record::{self, Position, Record};
 use super::spare::Spare;
 use super::vote::{self, Vote};
 use super::{Done, segment_name};
+use crate::files::Files;
 use crate::metrics;
 use okapifs_runtime::worker::{Event, Next};
 

@@ -14,7 +14,7 @@
 use std::io;
 use std::path::Path;
 
-use super::files::Files;
+use super::Files;
 use okapifs_runtime::disk::is_full;
 
 /// The copy's temporary name, until it replaces the original.
@@ -22,7 +22,7 @@ const NAME: &str = "again";
 
 /// Ensures that a file's content on disk matches the content that reads return. With `lays_out`,
 /// trailing zeros are written too if there is space, instead of becoming a hole.
-pub(super) fn write_again(files: &Files, name: &str, lays_out: bool) -> io::Result<()> {
+pub(crate) fn write_again(files: &Files, name: &str, lays_out: bool) -> io::Result<()> {
     let bytes = files.read(name)?;
     let written = without_zeros(&bytes);
     if written.is_empty() {
