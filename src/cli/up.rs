@@ -17,6 +17,7 @@ use tokio::task::JoinHandle;
 
 use super::options::Restarts;
 use okapifs_agent::daemon::asked_to_end;
+use okapifs_agent::processes::Running;
 use okapifs_agent::stages::{Role, Unit};
 use okapifs_config::node_dir::{AGENT, NodeDir, make_dir, mount_unit};
 use okapifs_config::{find, turn};
@@ -118,7 +119,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         monitors: arguments.monitors.as_deref().map(str::parse).transpose()?,
     };
     let Prepared { ports, stopped } = prepare(&dir, shape, asked, &mountpoints)?;
-    let before: Vec<Unit> = dir.running().into_iter().map(|(unit, _)| unit).collect();
+    let before = dir.running();
     admin::block_on(async {
         let mut supervision = supervise(&dir, arguments, stopped).await?;
         let deadline = Deadline::default();
@@ -213,7 +214,7 @@ impl Supervision {
     }
 
     /// Stops the processes that this command started. Those that ran before keep running.
-    async fn give_up(self, dir: &NodeDir, before: &[Unit]) -> anyhow::Result<()> {
+    async fn give_up(self, dir: &NodeDir, before: &[(Unit, Running)]) -> anyhow::Result<()> {
         match self {
             Self::Found => return Ok(()),
             Self::Started => stop::agent(dir)?,
@@ -226,7 +227,9 @@ impl Supervision {
             }
         }
         let mut started = dir.started();
-        started.retain(|(unit, _)| !before.contains(unit));
+        // A mount that is being replaced has another name, and its successor has another ID.
+        started
+            .retain(|(unit, now)| !before.iter().any(|(was, it)| was == unit || it.pid == now.pid));
         stop::units(dir, started)
     }
 }
