@@ -21,6 +21,7 @@ use fuser::INodeNo;
 const FUSE_NOTIFY_INVAL_INODE: u32 = 2;
 const FUSE_NOTIFY_INVAL_ENTRY: u32 = 3;
 const FUSE_NOTIFY_STORE: u32 = 4;
+const FUSE_NOTIFY_RESEND: u32 = 7;
 
 /// Sends notifications on one FUSE connection.
 pub(super) struct Notifier {
@@ -102,8 +103,11 @@ impl Notifier {
 
     /// Makes the kernel queue all unanswered requests again (Linux 6.9). Returns false if the
     /// kernel does not support this.
+    ///
+    /// fuser cannot send this, because its session is not on the device yet (see
+    /// [`handshake`](crate::workarounds::handshake)).
     pub(super) fn resend(&self) -> io::Result<bool> {
-        is_supported(self.session().resend())
+        self.write_unless(libc::EINVAL, &message(FUSE_NOTIFY_RESEND, &[], &[], 0))
     }
 
     /// Answers a request with EIO. Returns false if it is not outstanding.
@@ -131,16 +135,10 @@ impl Notifier {
     /// Returns false if the kernel does not support this.
     pub(super) fn prune(&self, nodes: &[INodeNo]) -> io::Result<bool> {
         match self.session().prune(nodes) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-            sent => is_supported(sent),
+            Err(error) if error.raw_os_error() == Some(libc::ENOTSUP) => Ok(false),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(true),
         }
-    }
-}
-
-fn is_supported(sent: io::Result<()>) -> io::Result<bool> {
-    match sent {
-        Err(error) if error.raw_os_error() == Some(libc::ENOTSUP) => Ok(false),
-        sent => sent.map(|()| true),
     }
 }
 

@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use procfs::FromRead;
-use procfs::process::{Io, MMPermissions, MemoryMaps, Stat, StatFlags, Status};
+use procfs::process::{Io, Stat, StatFlags, Status};
 
 /// Returns the directory of a process or thread. `id` may be `self`.
 pub fn dir(id: impl Display) -> PathBuf {
@@ -20,7 +20,7 @@ pub fn threads(id: impl Display) -> io::Result<Vec<PathBuf>> {
     fs::read_dir(dir(id).join("task"))?.map(|entry| Ok(entry?.path())).collect()
 }
 
-/// The names of programs and of mapped files may have any bytes, but `procfs` accepts only UTF-8.
+/// A program's name may have any bytes, but `procfs` accepts only UTF-8.
 fn read<T: FromRead>(path: &Path) -> Option<T> {
     T::from_read(String::from_utf8_lossy(&fs::read(path).ok()?).as_bytes()).ok()
 }
@@ -49,11 +49,16 @@ pub fn io(dir: &Path) -> Option<Io> {
 /// has a shared, writable mapping.
 pub fn mapped_for_writing(id: impl Display, device: &str) -> Option<Vec<u64>> {
     let (major, minor) = device.split_once(':')?;
-    let device = (major.parse().ok()?, minor.parse().ok()?);
-    let access = MMPermissions::WRITE | MMPermissions::SHARED;
-    let maps = read::<MemoryMaps>(&dir(id).join("maps"))?.into_iter();
-    let writable = maps.filter(|map| map.dev == device && map.perms.contains(access));
-    Some(writable.map(|map| map.inode).collect())
+    let device = format!("{:02x}:{:02x}", major.parse::<u32>().ok()?, minor.parse::<u32>().ok()?);
+    // `procfs` also parses the paths, and panics on one that any user can map, such as `/SYSV`.
+    let inode = |line: &str| {
+        let fields = Vec::from_iter(line.split_ascii_whitespace().take(5));
+        let [_, access, _, on, inode] = fields[..] else { return None };
+        (access.contains('w') && access.ends_with('s') && on == device)
+            .then(|| inode.parse().ok())?
+    };
+    let maps = fs::read(dir(id).join("maps")).ok()?;
+    Some(String::from_utf8_lossy(&maps).lines().filter_map(inode).collect())
 }
 
 /// Returns the bit of a signal in the sets of a [`Status`].
