@@ -34,7 +34,7 @@ use super::reader::Reader;
 use super::reply::{Answer, Delivery};
 use super::translate::{self, caller, file_type, permissions};
 use super::{content, feed, listings, names};
-use okapifs_client::fs::{Handle, NewInode, SetAttr};
+use okapifs_client::fs::{Handle, NewInode, Requester, SetAttr};
 use okapifs_client::journal::requests::RESENT;
 use okapifs_protocol::types::{self, Errno, FileKind, LockKind, LockRange};
 use okapifs_protocol::wire::feed::{ATTRIBUTE, TOUCH_ATTRIBUTE};
@@ -350,9 +350,10 @@ impl Filesystem for Adapter {
         if !self.may_skip_queue(by) {
             self.mine.fs.locks.record_close(by.request_id().0 & !RESENT, ino, owner);
         }
+        let closer = Requester { thread: by.pid(), ..Requester::default() };
         self.begin(Kind::Open.on(ino), by, reply, move |my, reply| async move {
             // Release the locks first, because other programs may be waiting for them.
-            my.fs.drop_locks(ino, owner).await;
+            closer.run(my.fs.drop_locks(ino, owner)).await;
             let durable = my.fs.syncs_on_close() && reply.question().can_wait();
             answer!(reply, my.fs.flush(Handle(handle.0), durable).await, |()| reply.ok());
         });

@@ -12,7 +12,7 @@ use super::mount_state::Shared;
 use super::reply::{Answer, Delivery, Reply};
 use super::translate::lock_mode;
 use super::workarounds::handshake::LockWait;
-use okapifs_client::fs::{Handle, Lock};
+use okapifs_client::fs::{Handle, Lock, Requester};
 use okapifs_protocol::types::{Errno, LockKind, LockMode, LockOwner, LockRange};
 
 /// Builds a lock without a mode. The kernel passes the mode separately, as a number.
@@ -85,6 +85,6 @@ pub(super) fn set(
     };
     on.begin(Subject { lock: lock.mode, ..Kind::Lock.on(on.ino(node)) }, by, reply, |my, reply| {
         reply.question().ends_at_signal.store(wait && lock.mode.is_some(), SeqCst);
-        set(my, reply)
+        Requester { thread, ..Requester::default() }.run(set(my, reply))
     });
 }

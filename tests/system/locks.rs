@@ -25,6 +25,7 @@ tests![
     locks_outlive_leaders_and_end_with_their_mount: Waits,
     closing_a_file_releases_its_locks_at_once,
     the_next_holder_sees_what_was_written_through_a_mapping,
+    an_unlock_keeps_the_pages_of_other_files,
     a_lock_waiter_can_be_killed_while_the_monitor_hangs,
 ];
 
@@ -42,6 +43,24 @@ fn locks_of_one_mount_hold_on_the_other() {
     counting_loses_nothing(files, 40, || {});
     cluster.sync();
     cluster.assert_clean();
+}
+
+fn an_unlock_keeps_the_pages_of_other_files() {
+    let mut cluster = Cluster::new(3, 2, 1);
+    let (here, there) = (cluster.mnt(), cluster.add_mount());
+    std::fs::write(there.join("other"), [1; 4096]).expect("written");
+    let other = open(&here.join("other"));
+    let page = Mapping::of(&other, 4096, libc::MAP_PRIVATE).expect("mapped");
+    for unlocks in [true, false] {
+        let file = open(&here.join(format!("lock-{unlocks}")));
+        set(&file, libc::F_WRLCK, (0, 0)).expect("locked");
+        assert_eq!(page.bytes(0, 1), [1]);
+        if unlocks {
+            set(&file, libc::F_UNLCK, (0, 0)).expect("unlocked");
+        }
+        drop(file);
+        assert!(page.is_cached(), "unlocks: {unlocks}");
+    }
 }
 
 /// Runs of several turns get a lock delegation, and single turns unlock at the monitors.

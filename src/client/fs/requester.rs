@@ -1,4 +1,5 @@
-//! The thread on whose behalf a change is made, which decides whether the change may be deferred.
+//! The thread on whose behalf a change is made. It decides whether the change may be deferred, and
+//! whose mapped pages an unlock writes back.
 
 tokio::task_local! {
     static CURRENT: Requester;

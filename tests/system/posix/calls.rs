@@ -330,6 +330,14 @@ impl Mapping {
         done(unsafe { libc::msync(self.start.cast(), self.length, libc::MS_SYNC) }).map(drop)
     }
 
+    /// Returns true if the first page is in the page cache.
+    pub(crate) fn is_cached(&self) -> bool {
+        let mut state = 0;
+        // SAFETY: the page is mapped, and the call writes one byte for it.
+        assert_eq!(unsafe { libc::mincore(self.start.cast(), 1, &raw mut state) }, 0);
+        state & 1 == 1
+    }
+
     /// As a buffer for read(2) and write(2).
     pub(crate) fn slice(&mut self) -> &mut [u8] {
         // SAFETY: exactly what was mapped, borrowed from its owner.
