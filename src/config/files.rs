@@ -54,8 +54,11 @@ pub trait ConfigFile: Serialize + DeserializeOwned {
             let message = error.message();
             let before = error.span().map_or("", |span| &text[..span.start]);
             let line = before.matches('\n').count() + 1;
+            let has_odd_space =
+                text.lines().nth(line - 1).is_some_and(|it| it.contains(['\u{a0}', '\u{202f}']));
             let hint = match text.parse::<toml::Table>() {
                 Ok(_) => "",
+                Err(_) if has_odd_space => "; replace the no-break space with a normal one",
                 Err(_) => "; write KEY = VALUE, with text and units in straight quotes: \"300GB\"",
             };
             anyhow::anyhow!("{}, line {line}: {message}{hint}", path.display())
@@ -438,5 +441,8 @@ mod tests {
         fs::write(&path, "# about\n\nmonitor = [\"a:1\"]\n").expect("written");
         let error = ClientFile::load(dir.path()).expect_err("unknown key").to_string();
         assert!(error.contains("okapifs.toml, line 3: unknown field `monitor`"), "{error}");
+        fs::write(&path, "\nmonitors\u{a0}= []\n").expect("written");
+        let error = ClientFile::load(dir.path()).expect_err("not a space").to_string();
+        assert!(error.contains("line 2") && error.contains("no-break space"), "{error}");
     }
 }

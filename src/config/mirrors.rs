@@ -50,12 +50,15 @@ impl MirrorsFile {
         if node.join(Self::NAME).exists() { Self::load(node) } else { Ok(Self::default()) }
     }
 
-    /// Returns the entries that can still be read in a file with a syntax error.
+    /// Returns the entries that can still be read in a file with a syntax error or invalid bytes.
     pub fn salvage(node: &Path) -> Self {
-        let text = file::read(&node.join(Self::NAME)).unwrap_or_default();
+        let (text, _) = file::read_lossy(&node.join(Self::NAME)).unwrap_or_default();
         let lines = Vec::from_iter(text.lines());
         let parts = lines.split(|line| line.trim_start().starts_with("[[mirror]]"));
-        Self { mirror: parts.filter_map(|part| part.join("\n").parse().ok()).collect() }
+        let tables = parts.filter_map(|part| part.join("\n").parse::<toml::Table>().ok());
+        let is_intact =
+            |table: &toml::Table| !table.to_string().contains(char::REPLACEMENT_CHARACTER);
+        Self { mirror: tables.filter(is_intact).collect() }
     }
 
     /// Returns the entries that can run, and a sentence for each mistake. The sentences name no
@@ -119,6 +122,16 @@ fn period<'de, D: Deserializer<'de>>(file: D) -> Result<u64, D::Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_invalid_byte_stops_only_an_entry_that_has_it_in_a_value() {
+        let dir = tempfile::tempdir().unwrap();
+        let entry = |rest: &[u8]| [b"[[mirror]]\nsource = '/s'\nevery_s = 5\n", rest].concat();
+        let text = [entry(b"destination = '/a' # caf\xe9\n"), entry(b"destination = '/caf\xe9'\n")];
+        std::fs::write(dir.path().join(MirrorsFile::NAME), text.concat()).unwrap();
+        let (entries, _) = MirrorsFile::salvage(dir.path()).validate();
+        assert_eq!(Vec::from_iter(entries.iter().map(|it| &it.destination)), [Path::new("/a")]);
+    }
 
     #[test]
     fn a_mistake_affects_only_its_own_entry() {

@@ -173,8 +173,10 @@ fn add_mounts(dir: &NodeDir, mountpoints: &[PathBuf]) -> anyhow::Result<()> {
 /// Returns the errors in configuration files that do not keep the rest of the node from working.
 /// Members report the errors in their own files.
 pub fn mistyped(dir: &NodeDir) -> Vec<String> {
-    let mounts =
-        dir.mounts().err().map(|error| format!("{error:#}: none of its entries is mounted"));
+    let mounts = dir
+        .mounts()
+        .err()
+        .map(|error| format!("{error:#}; until then, none of its entries starts"));
     let agent = AgentFile::load(&dir.agent()).err().map(|error| format!("{error:#}"));
     mounts.into_iter().chain(agent).collect()
 }

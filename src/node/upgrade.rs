@@ -10,8 +10,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, bail};
 
+use super::invalid_files::invalid_files;
 use super::{old_cluster, systemd, units};
 use okapifs_agent::processes::{Running, in_own_session};
 use okapifs_agent::stages::Role;
@@ -61,6 +62,9 @@ pub fn run(dir: &NodeDir, on_scan: OnScan) -> anyhow::Result<()> {
         old_cluster::refuse_if_running(&cluster)?;
     }
     if let Some(agent) = dir.process(AGENT) {
+        if let Some((_, mistake)) = invalid_files(dir).first() {
+            bail!("no process was restarted, because {mistake}. Then run `okapifs upgrade` again");
+        }
         restart_agent(dir, &agent)?;
         if !block_on(restart_units(dir, on_scan))? {
             return detach(dir);

@@ -12,20 +12,26 @@ const BYTES_MAX: usize = 256 << 10;
 
 /// Returns the text with `\n` as line ending. It may be a secret, so it is erased when dropped.
 pub fn read(path: &Path) -> anyhow::Result<Zeroizing<String>> {
+    let (text, has_errors) = read_lossy(path)?;
+    // UTF-16 without a byte order mark can be valid UTF-8, but it has zero bytes.
+    let is_bad = |it: char| it == '\0' || has_errors && it == char::REPLACEMENT_CHARACTER;
+    if let Some(at) = text.lines().position(|line| line.contains(is_bad)) {
+        let (path, line) = (path.display(), at + 1);
+        bail!("{path}, line {line}: this is not UTF-8 text; save the file as UTF-8");
+    }
+    Ok(text)
+}
+
+/// Like [`read`], but replaces invalid bytes with U+FFFD. Also returns whether there were any.
+pub fn read_lossy(path: &Path) -> anyhow::Result<(Zeroizing<String>, bool)> {
     let mut bytes = Zeroizing::new(Vec::with_capacity(BYTES_MAX + 1));
     File::open(path)
         .and_then(|file| file.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
         .with_context(|| format!("{} cannot be read", path.display()))?;
     ensure!(bytes.len() <= BYTES_MAX, "{} is too large: name a small text file", path.display());
     // A byte order mark, which Notepad and PowerShell write, overrides UTF-8.
-    let (decoded, ..) = encoding_rs::UTF_8.decode(&bytes);
-    let text = with_newlines(&Zeroizing::new(decoded.into_owned()));
-    // UTF-16 without a byte order mark can be valid UTF-8, but it has zero bytes.
-    if let Some(at) = text.lines().position(|it| it.contains(['\0', char::REPLACEMENT_CHARACTER])) {
-        let (path, line) = (path.display(), at + 1);
-        bail!("{path}, line {line}: this is not UTF-8 text; save the file as UTF-8");
-    }
-    Ok(text)
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(&bytes);
+    Ok((with_newlines(&Zeroizing::new(text.into_owned())), has_errors))
 }
 
 /// Unlike `str::replace`, this never grows its buffer, which would leave a copy in freed memory.
@@ -57,7 +63,7 @@ mod tests {
 
     #[test]
     fn every_declared_encoding_and_line_ending_gives_the_same_text() {
-        let expected = "# Büro\na = 1\n";
+        let expected = "# Büro \u{fffd}\na = 1\n";
         for ending in ["\n", "\r\n", "\r"] {
             let text = expected.replace('\n', ending);
             let marked = format!("\u{feff}{text}");

@@ -36,7 +36,22 @@ tests![
     mounts_are_replaced_while_in_use,
     one_command_upgrades_a_machine,
     a_mount_without_agent_is_replaced,
+    nothing_is_restarted_while_a_file_is_invalid,
 ];
+
+fn nothing_is_restarted_while_a_file_is_invalid() {
+    let cluster = Cluster::installed(3, 2, 1);
+    let path = cluster.root().join("server-2/server.toml");
+    let (valid, before) =
+        (fs::read(&path).expect("read"), pids_in(&cluster.root().join("server-2")));
+    fs::write(&path, [b"# caf\xe9\n", &valid[..]].concat()).expect("written");
+    let mut upgrade = Command::new(OKAPIFS);
+    let output = upgrade.arg("upgrade").arg(cluster.root()).output().expect("it can be run");
+    let said = text(&output);
+    assert!(!output.status.success() && said.contains("server.toml, line 1"), "{said}");
+    assert_eq!(pids_in(&cluster.root().join("server-2")), before);
+    fs::write(&path, valid).expect("written");
+}
 
 fn monitors_are_upgraded_one_by_one() {
     let mut cluster = Cluster::held_back(3);

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,12 +24,11 @@ use tokio::sync::watch;
 
 use self::changes::{Changes, Keys, UNKNOWN};
 use super::absence;
+use super::invalid_files::invalid_files;
 use super::mirrors::Troubles;
 use okapifs_agent::Alerts;
 use okapifs_config::node_dir::NodeDir;
-use okapifs_config::{
-    AgentFile, ClientFile, ConfigFile, MonitorFile, MountsFile, ServerFile, find, member_disk,
-};
+use okapifs_config::{AgentFile, ConfigFile, find};
 use okapifs_runtime::system::files::{SECRET, write_atomic};
 use okapifs_runtime::task;
 use okapifs_tools::admin::Admin;
@@ -153,35 +152,16 @@ impl Notifications {
 impl Alerts for Notifications {
     fn troubles(&self) -> BTreeMap<String, String> {
         let node = &self.node;
-        let mut found = vec![
-            absence::node_disk_failure(node).map(|why| ("disk".to_owned(), why)),
-            invalid(&node.agent(), AgentFile::load_valid),
-            invalid(&node.client(), ClientFile::load),
-            invalid(node.root(), MountsFile::load),
-            self.failure.lock().as_ref().map(|it| ("delivery".to_owned(), it.why.clone())),
-        ];
-        for name in [node.servers(), node.monitors()].into_iter().flatten().flatten() {
-            let home = node.of(&name);
-            found.extend([invalid(&home, ServerFile::load), invalid(&home, MonitorFile::load)]);
-        }
-        found.into_iter().flatten().chain(self.of_mirrors.borrow().clone()).collect()
+        let disk = absence::node_disk_failure(node).map(|why| ("disk".to_owned(), why));
+        let delivery =
+            self.failure.lock().as_ref().map(|it| ("delivery".to_owned(), it.why.clone()));
+        let others = disk.into_iter().chain(delivery).chain(self.of_mirrors.borrow().clone());
+        invalid_files(node).into_iter().chain(others).collect()
     }
 
     fn test(&self) -> BoxFuture<'_, Result<String, String>> {
         self.run_test().map_err(|error| format!("{error:#}")).boxed()
     }
-}
-
-/// Returns the path of a configuration file and a sentence, if the file exists but is invalid.
-fn invalid<F: ConfigFile + 'static>(
-    dir: &Path,
-    load: fn(&Path) -> anyhow::Result<F>,
-) -> Option<(String, String)> {
-    let check =
-        move |dir: &Path| if dir.join(F::NAME).exists() { load(dir).map(drop) } else { Ok(()) };
-    let error = member_disk::visit(dir, check).err().filter(|it| !member_disk::is_to_blame(it))?;
-    let path = dir.join(F::NAME);
-    Some((path.display().to_string(), format!("a setting needs correcting: {error:#}")))
 }
 
 fn run(mut command: Command, status: &Value) -> anyhow::Result<()> {

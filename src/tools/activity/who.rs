@@ -194,6 +194,7 @@ impl Who {
 
 fn program(Process { pid, state }: &Process) -> String {
     match state {
+        ProcessState::Running { name, .. } if name.is_empty() => format!("({pid})"),
         ProcessState::Running { name: program, .. } => format!("{} ({pid})", name(program)),
         ProcessState::Ended => format!("({pid}, ended)"),
         ProcessState::Unknown => format!("({pid})"),
