@@ -34,6 +34,11 @@
 //! The async mutex `File::order` is taken before the file's grant and before `File::state`. An
 //! operation on two files locks the lower inode number first. Recalls never take `File::order`.
 
+#![cfg_attr(
+    not(feature = "testing"),
+    allow(unreachable_pub, reason = "some items are exported only for the simulator")
+)]
+
 pub mod activity;
 mod config;
 mod connect;

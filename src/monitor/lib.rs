@@ -3,6 +3,11 @@
 //! Start reading at [`namespace`], the pure state machine. [`raft`] replicates its commands,
 //! [`store`] keeps its records, and `service` answers the requests.
 
+#![cfg_attr(
+    not(feature = "testing"),
+    allow(unreachable_pub, reason = "some items are exported only for the simulator")
+)]
+
 mod backup;
 pub mod counted;
 mod feed;

@@ -24,6 +24,11 @@
 //!   `witness` records the latest states that the monitors reached.
 //! * [`inspect`](mod@inspect) examines a shard file offline.
 
+#![cfg_attr(
+    not(feature = "testing"),
+    allow(unreachable_pub, reason = "some items are exported only for the simulator")
+)]
+
 mod admission;
 pub mod backup;
 mod drive;
