@@ -1,6 +1,7 @@
 //! The arithmetic of free space: how much fits into unequal failure domains, and when space is
 //! short. Capacities and thresholds are raw bytes, which include parity.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::limits::STRIPE_BYTES_MAX;
@@ -36,6 +37,13 @@ pub fn suffices_after_replacement(left: u64, kept: u64) -> bool {
 /// Returns for how long an absent server is assumed to be rebooting.
 pub fn reboot_grace() -> Duration {
     scale::time(Duration::from_secs(15 * 60))
+}
+
+/// Totals the bytes of servers for each failure domain.
+pub fn by_domain<'a>(servers: impl Iterator<Item = (&'a str, u64)>) -> BTreeMap<&'a str, u64> {
+    let mut totals = BTreeMap::new();
+    servers.for_each(|(domain, bytes)| *totals.entry(domain).or_default() += bytes);
+    totals
 }
 
 /// Returns how many raw bytes fit into domains with this much free space, if each byte is stored in

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::Admin;
+use okapifs_protocol::types::space::by_domain;
 use okapifs_protocol::types::space::raw_room;
 use okapifs_protocol::types::{
     DiskRoom, ServerDuty, ServerState, StorageClass, VolumeEntry, Weight, Width,
@@ -100,14 +101,12 @@ impl Unequal {
 /// Returns the capacity of each failure domain for a class, smallest first. Returns `None` while a
 /// server is down, failing or scanning, because its capacity is then uncertain.
 fn capacities(servers: &[ServerStatus], class: StorageClass) -> Option<Vec<(u64, &str)>> {
-    let mut domains: BTreeMap<&str, u64> = BTreeMap::new();
     let staying = servers.iter().filter(|it| it.duty != ServerDuty::Drain && it.weight > Weight(0));
-    for server in staying.filter(|server| class.takes(server.storage_class())) {
-        if server.state == ServerState::Down || server.trouble.is_some() {
-            return None;
-        }
-        *domains.entry(&server.domain).or_default() += server.capacity_bytes;
+    let taken = staying.filter(|server| class.takes(server.storage_class()));
+    if taken.clone().any(|server| server.state == ServerState::Down || server.trouble.is_some()) {
+        return None;
     }
+    let domains = by_domain(taken.map(|server| (&*server.domain, server.capacity_bytes)));
     let mut domains = Vec::from_iter(domains.into_iter().map(|(domain, bytes)| (bytes, domain)));
     domains.sort_unstable();
     Some(domains)

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::Work;
 use okapifs_protocol::types::space::{
-    floor, raw_room, share, suffices_after_replacement, user_room,
+    by_domain, floor, raw_room, share, suffices_after_replacement, user_room,
 };
 use okapifs_protocol::types::{
     ServerDuty, StorageClass, VolumeChanges, VolumeEntry, VolumeId, VolumePolicy, Weight,
@@ -247,16 +247,13 @@ fn staying<'a>(
 }
 
 fn domains(volume: &Stored, servers: &[ServerStatus]) -> Vec<Domain> {
-    let mut domains: BTreeMap<&str, Domain> = BTreeMap::new();
-    for server in staying(volume, servers) {
-        let usage = usage(server);
-        let domain = domains.entry(&server.domain).or_default();
-        domain.capacity += usage.capacity_bytes;
-        domain.used += usage.used_bytes;
-        domain.open += usage.open_bytes();
-        domain.room += usage.room_bytes();
-    }
-    domains.into_values().collect()
+    let total = |bytes: fn(Usage) -> u64| {
+        by_domain(staying(volume, servers).map(|it| (&*it.domain, bytes(usage(it))))).into_values()
+    };
+    let stored = total(|it| it.capacity_bytes).zip(total(|it| it.used_bytes));
+    let free = total(Usage::open_bytes).zip(total(Usage::room_bytes));
+    let domain = |((capacity, used), (open, room))| Domain { capacity, used, open, room };
+    stored.zip(free).map(domain).collect()
 }
 
 fn rooms(domains: &[Domain]) -> Vec<u64> {

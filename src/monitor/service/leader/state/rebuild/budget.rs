@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::{has_space_to_rebuild, room_kept};
 use crate::service::leader::state::servers::Host;
-use okapifs_protocol::types::space::{floor, raw_room, suffices_after_replacement};
+use okapifs_protocol::types::space::{by_domain, floor, raw_room, suffices_after_replacement};
 use okapifs_protocol::types::{RoomKind, ServerDuty, ServerId, StorageClass, Weight};
 use okapifs_protocol::wire::servers::Usage;
 
@@ -145,19 +145,16 @@ impl Account<'_> {
 
 impl<'a> Floor<'a> {
     fn new(RoomKind { class, copies }: RoomKind, accounts: &Accounts<'a>, now: Duration) -> Self {
-        let by_domain = |counts: &dyn Fn(&Host) -> bool, bytes: fn(Usage) -> u64| {
-            let mut sums: BTreeMap<&'a str, u64> = BTreeMap::new();
-            for account in accounts.values().filter(|account| counts(account.host)) {
-                *sums.entry(&account.host.entry.domain).or_default() += bytes(account.usage());
-            }
-            sums
+        let total = |counts: &dyn Fn(&Host) -> bool, bytes: fn(Usage) -> u64| {
+            let counted = accounts.values().filter(|account| counts(account.host));
+            by_domain(counted.map(|it| (&*it.host.entry.domain, bytes(it.usage()))))
         };
         // Space that is useless during a reboot has its use again afterwards.
         let is_expected = |host: &Host| stays(host, class) && !host.is_lost(now);
         let expected =
-            |bytes| raw_room(by_domain(&is_expected, bytes).into_values().collect(), copies.into());
+            |bytes| raw_room(total(&is_expected, bytes).into_values().collect(), copies.into());
         let kept = floor(expected(|usage| usage.capacity_bytes)).min(expected(Usage::room_bytes));
-        let rooms = by_domain(&|host| serves(host, class), Usage::room_bytes);
+        let rooms = total(&|host| serves(host, class), Usage::room_bytes);
         let shares = u64::from(copies).min(rooms.len() as u64).max(1);
         let share = kept / shares;
         let counted = rooms.values().map(|room| share.min(*room)).sum();

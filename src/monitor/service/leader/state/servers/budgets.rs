@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{Server, Servers};
 use crate::namespace::query::Budget;
 use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
-use okapifs_protocol::types::space::{floor, raw_room};
+use okapifs_protocol::types::space::{by_domain, floor, raw_room};
 use okapifs_protocol::types::{RoomKind, ServerId, StorageClass, VolumeEntry, VolumeId, scale};
 use okapifs_protocol::wire::servers::Usage;
 
@@ -52,16 +52,13 @@ impl Servers {
     /// cannot use all of it because the domains are unequal.
     pub(crate) fn bottlenecks(&self) -> BTreeMap<RoomKind, BTreeSet<ServerId>> {
         let bottleneck = |kind: RoomKind| {
-            let mut domains: BTreeMap<&str, (u64, BTreeSet<ServerId>)> = BTreeMap::new();
-            for server in self.servers.values().filter(|server| server.takes_rewrites(kind)) {
-                let (room, servers) = domains.entry(&server.entry.domain).or_default();
-                *room += server.usage.room_bytes();
-                servers.insert(server.entry.id);
-            }
-            let rooms = Vec::from_iter(domains.values().map(|(room, _)| *room));
-            let is_unequal = rooms.iter().sum::<u64>() > raw_room(rooms, kind.copies.into());
-            let (_, servers) = domains.into_values().min()?;
-            is_unequal.then_some((kind, servers))
+            let writable = self.servers.values().filter(|server| server.takes_rewrites(kind));
+            let rooms =
+                by_domain(writable.clone().map(|it| (&*it.entry.domain, it.usage.room_bytes())));
+            let (fullest, _) = rooms.iter().min_by_key(|(_, room)| **room)?;
+            let servers = writable.filter(|it| it.entry.domain == *fullest).map(|it| it.entry.id);
+            let usable = raw_room(rooms.values().copied().collect(), kind.copies.into());
+            (rooms.values().sum::<u64>() > usable).then(|| (kind, servers.collect()))
         };
         let cramped = self.cramped_volumes();
         let volumes = self.volumes.iter().filter(|volume| cramped.contains(&volume.id));
@@ -89,6 +86,8 @@ impl Servers {
 
 impl Server {
     fn takes_rewrites(&self, kind: RoomKind) -> bool {
-        kind.class.takes(self.entry.class) && self.entry.takes_data() && self.trouble.is_none()
+        kind.class.takes(self.entry.class)
+            && self.entry.is_for_data()
+            && self.standing().may_be_writable()
     }
 }

@@ -13,7 +13,7 @@
 //! server that has a pending order to delete it. So the copy is deleted if enough other shards
 //! remain without it.
 
-use super::{Inventory, Servers};
+use super::{Contact, Inventory, Server, Servers};
 use crate::service::leader::state::rebuild::has_space_to_rebuild;
 use okapifs_protocol::types::{ServerId, ServerState, ShardIndex, StripeRecord};
 use okapifs_protocol::wire::shards::ShardId;
@@ -61,7 +61,7 @@ impl Servers {
         let must_move = self.servers.get(&place.server).is_none_or(|named| {
             let is_lost = named.missing.contains(&copy);
             let bytes = stripe.width.shard_bytes(stripe.length).into();
-            !named.takes_data() || (is_lost && !has_space_to_rebuild(named.usage, bytes))
+            !named.takes_shards() || (is_lost && !has_space_to_rebuild(named.usage, bytes))
         });
         let indexes = (0..).map(ShardIndex).take(stripe.shards.len());
         has(copy.index)
@@ -76,5 +76,47 @@ impl Servers {
                 && matches!(server.inventory, Inventory::Complete { .. })
                 && !server.missing.contains(&shard)
         })
+    }
+
+    /// Records whether a server obeys deletion orders. Returns true if it must be told that an
+    /// administrator has allowed it to delete.
+    pub(crate) fn says_deletes(&mut self, id: ServerId, deletes: bool) -> bool {
+        let Some(server) = self.servers.get_mut(&id) else { return false };
+        server.contact = Contact::Heard { deletes };
+        server.allow_deleting &= !deletes;
+        server.allow_deleting
+    }
+
+    /// Arranges to tell a server that it may delete shards. Returns whether it has confirmed that
+    /// it does, or `None` if it is not up and cannot be told.
+    pub(crate) fn allow_deleting(&mut self, id: ServerId) -> Option<bool> {
+        let up = |server: &&mut Server| server.standing().is_up();
+        let server = self.servers.get_mut(&id).filter(up)?;
+        let deletes = server.is_deleting();
+        server.allow_deleting = !deletes;
+        Some(deletes)
+    }
+
+    /// Returns true unless the server is known to refuse deletion orders.
+    pub(crate) fn deletes(&self, id: ServerId) -> bool {
+        self.servers.get(&id).is_none_or(Server::may_be_deleting)
+    }
+
+    /// Returns the servers that are up and obey deletion orders.
+    pub(crate) fn deleting(&self) -> Vec<ServerId> {
+        let deletes = |server: &&Server| server.standing().can_delete() && server.is_deleting();
+        self.servers.values().filter(deletes).map(|server| server.entry.id).collect()
+    }
+}
+
+impl Server {
+    /// Returns true if the server has confirmed that it obeys deletion orders.
+    pub(super) fn is_deleting(&self) -> bool {
+        self.contact == Contact::Heard { deletes: true }
+    }
+
+    /// Returns true unless the server has reported that it refuses deletion orders.
+    pub(super) fn may_be_deleting(&self) -> bool {
+        self.contact != Contact::Heard { deletes: false }
     }
 }

@@ -1,7 +1,6 @@
 //! Tells a volume that is really full from one that is full only while servers are absent.
 
-use std::collections::BTreeMap;
-
+use super::domains::totals;
 use super::{Server, Servers};
 use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
 use okapifs_protocol::types::space::raw_room;
@@ -36,13 +35,10 @@ impl Servers {
 
     /// Returns true if new data would fit if all servers were up and out of maintenance.
     fn fits_with_all(&self, kind: RoomKind) -> bool {
-        let mut rooms: BTreeMap<&str, u64> = BTreeMap::new();
-        for Server { entry, usage, .. } in self.servers.values() {
+        let staying = self.servers.values().filter(|Server { entry, .. }| {
             let stays = entry.duty != ServerDuty::Drain && entry.weight > Weight(0);
-            if stays && kind.class.takes(entry.class) {
-                *rooms.entry(&entry.domain).or_default() += usage.room_bytes();
-            }
-        }
-        raw_room(rooms.into_values().collect(), kind.copies.into()) >= full_bytes()
+            stays && kind.class.takes(entry.class)
+        });
+        raw_room(totals(staying, |it| it.usage.room_bytes()), kind.copies.into()) >= full_bytes()
     }
 }

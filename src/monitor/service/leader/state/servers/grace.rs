@@ -2,18 +2,13 @@
 
 use std::time::Duration;
 
-use super::{Doubt, Host, Server};
-use okapifs_protocol::types::ServerState;
+use super::{Doubt, Host, Server, Standing};
 use okapifs_protocol::types::space::reboot_grace;
-use okapifs_protocol::wire::metadata::Absence;
 
 impl Server {
     /// Returns true if the server is given up, or its disk is known to be dead or gone.
     pub(super) fn is_gone(&self) -> bool {
-        let is_dead = |absence: &Absence| *absence == Absence::Lost || absence.is_disk_failure();
-        self.given_up
-            || self.pings.doubt == Some(Doubt::DeadDisk)
-            || self.absence.as_ref().is_some_and(is_dead)
+        self.given_up || self.has_lost_disk || self.pings.doubt == Some(Doubt::DeadDisk)
     }
 
     /// Returns true if a draining server is in maintenance, and is expected to return from it.
@@ -29,7 +24,7 @@ impl Server {
 
     /// See [`Host::lost_from`].
     pub(super) fn lost_from(&self) -> Option<Duration> {
-        (self.entry.state == ServerState::Down && !self.is_excused()).then(|| self.grace_end())
+        (self.standing() == Standing::Missing).then(|| self.grace_end())
     }
 }
 

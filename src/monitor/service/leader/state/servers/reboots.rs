@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use super::domains::totals;
 use super::full::full_bytes;
-use super::{Contact, Server, Servers};
+use super::{Contact, Disk, Server, Servers, Standing};
 use okapifs_protocol::types::space::{raw_room, reboot_grace};
 use okapifs_protocol::types::{
-    RoomKind, ServerDuty, ServerId, ServerState, StorageClass, VolumeEntry, VolumeId, Weight,
+    RoomKind, ServerDuty, ServerId, StorageClass, VolumeEntry, VolumeId, Weight,
 };
 
 /// Mounts may still ask for space this long after a server has returned.
@@ -41,12 +42,12 @@ impl Servers {
         let present =
             |server: &Server| if is_present(server) { server.usage.room_bytes() } else { 0 };
         let hoped_for = |server: &Server| match server.contact {
-            // Its usage dates from its registration, and it may have been emptied since.
+            // All of its space may be free, because its usage dates from its registration.
             Contact::Unheard => server.usage.open_bytes(),
             Contact::Heard { .. } => server.usage.room_bytes(),
         };
-        let without = raw_room(self.expected_rooms(kind.class, present), kind.copies.into());
-        let with = raw_room(self.expected_rooms(kind.class, hoped_for), kind.copies.into());
+        let without = raw_room(totals(self.expected(kind.class), present), kind.copies.into());
+        let with = raw_room(totals(self.expected(kind.class), hoped_for), kind.copies.into());
         if with < without + full_bytes() {
             return Vec::new();
         }
@@ -57,7 +58,8 @@ impl Servers {
     /// Returns the volumes whose writers wait for space to be freed, or for an absent server because
     /// the others are full. Accepted data waits for such a server even after its grace.
     pub(crate) fn volumes_awaiting_space(&self, now: Duration) -> impl Iterator<Item = VolumeId> {
-        let (roomy, writable) = (self.domains_with_room(), self.domains(|_, it| it.is_writable()));
+        let (roomy, writable) =
+            (self.domains_with_room(), self.domains(|_, it| it.standing().is_writable()));
         let waits = move |volume: &&VolumeEntry| {
             let RoomKind { class, copies } = volume.room_kind();
             let is_absent = |server: &Server| {
@@ -74,16 +76,7 @@ impl Servers {
 
     /// Returns the free space that each domain will have when its servers have returned.
     pub(super) fn rooms_after_reboots(&self, class: StorageClass) -> Vec<u64> {
-        self.expected_rooms(class, |server| server.usage.room_bytes())
-    }
-
-    /// Sums `room` over the expected servers of each domain.
-    fn expected_rooms(&self, class: StorageClass, room: impl Fn(&Server) -> u64) -> Vec<u64> {
-        let mut rooms: BTreeMap<&str, u64> = BTreeMap::new();
-        for server in self.expected(class) {
-            *rooms.entry(&server.entry.domain).or_default() += room(server);
-        }
-        rooms.into_values().collect()
+        totals(self.expected(class), |server| server.usage.room_bytes())
     }
 
     /// Returns the servers of a class that take new data now, or are expected to soon.
@@ -99,16 +92,16 @@ impl Servers {
 
 impl Server {
     fn is_in_service(&self) -> bool {
-        self.takes_data() && self.is_up_and_heard()
+        self.standing().is_writable() && self.entry.duty == ServerDuty::Serve
     }
 
     /// Returns how long writers wait for this server while it is out of service.
     fn writers_patience(&self) -> Duration {
-        match (self.entry.duty, self.entry.state) {
+        match (self.entry.duty, self.standing()) {
             _ if self.is_gone() => Duration::ZERO,
             (ServerDuty::Drain, _) => Duration::ZERO,
-            (ServerDuty::Serve, ServerState::Up) if self.is_scanning() => Duration::MAX,
-            _ if self.trouble.is_some() && !self.is_scanning() => DISK_ERROR_GRACE,
+            (ServerDuty::Serve, Standing::Up(Disk::Scanning)) => Duration::MAX,
+            _ if self.disk == Disk::Failing => DISK_ERROR_GRACE,
             _ => reboot_grace(),
         }
     }

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::retaining::{Gauge, Reading};
-use super::{Contact, Server, Servers};
+use super::{Contact, Disk, Server, Servers};
 use crate::service::leader::state::giving_way::{Allowance, Circumstances, Shortage, Writer};
 use okapifs_protocol::types::space::{raw_room, severe_bytes};
 use okapifs_protocol::types::{
@@ -65,7 +65,7 @@ impl Servers {
             self.relief.asked.remove(&class);
             return true;
         }
-        // More space would not help a volume that has too few servers.
+        // A writer does not wait if its volume has too few servers, because space would not help.
         if self.volumes_waiting(&[]).any(|waiting| waiting == volume) {
             return false;
         }
@@ -107,7 +107,7 @@ impl Servers {
         let bytes = (severe_bytes() + overdraft).saturating_sub(garbage_bytes);
         let writer = |asked: &Range<_>| Writer { since: asked.start, asked_at: asked.end, bytes };
         let is_well = |server: &Server| {
-            server.is_writable()
+            server.standing().is_writable()
                 && server.entry.is_for_data()
                 && self.doubt(server.entry.id).is_none()
         };
@@ -142,8 +142,8 @@ impl Servers {
 
     /// Records what a server has deleted, and how its capacity has changed.
     pub(crate) fn deleted(&mut self, id: ServerId, reading: Reading, now: Duration) {
-        // A scanning server does not know its capacity yet.
-        if self.servers.get(&id).is_some_and(|server| !server.is_scanning()) {
+        // The reading of a scanning server is ignored, because it does not know its capacity yet.
+        if self.servers.get(&id).is_some_and(|server| server.disk != Disk::Scanning) {
             let sample_bytes = scale::bytes(SAMPLE_BYTES) / self.servers.len() as u64;
             self.relief.gauges.entry(id).or_default().note(reading, sample_bytes, now);
         }
@@ -165,7 +165,8 @@ impl Servers {
             true => server.usage.room_bytes(),
             false => server.usage.open_bytes(),
         };
-        let counts = |server: &Server| class.takes(server.entry.class) && server.is_writable();
+        let counts =
+            |server: &Server| class.takes(server.entry.class) && server.standing().is_writable();
         let gains_nothing = |copies| {
             let present = self.sum_by_domain(counts, |server| server.usage.room_bytes());
             raw_room(self.sum_by_domain(counts, after_deleting), copies)
@@ -200,7 +201,7 @@ impl Server {
         let is_dead = self.entry.state == ServerState::Down
             && now >= self.grace_end()
             && !self.is_drain_excused();
-        let is_usage_known = self.contact != Contact::Unheard && !self.is_scanning();
+        let is_usage_known = self.contact != Contact::Unheard && self.disk != Disk::Scanning;
         let is_done = is_dead || (is_usage_known && self.usage.used_bytes == 0);
         let is_leaving = self.entry.duty == ServerDuty::Drain || self.entry.weight == Weight(0);
         self.absence == Some(Absence::Lost) || (is_leaving && is_done)

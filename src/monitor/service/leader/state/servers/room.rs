@@ -6,13 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::domains::totals;
 use super::{Server, Servers};
 use crate::namespace::query::Fullness;
 use crate::service::leader::state::giving_way::Shortage;
 use okapifs_protocol::types::space::{low_threshold, raw_room, severe_threshold, user_room};
-use okapifs_protocol::types::{
-    RoomKind, ServerId, ServerState, StorageClass, VolumeEntry, VolumeId, Width,
-};
+use okapifs_protocol::types::{RoomKind, ServerId, StorageClass, VolumeEntry, VolumeId, Width};
 use okapifs_protocol::wire::servers::Usage;
 
 /// Files are defragmented only while more than the capacity divided by this is free.
@@ -64,7 +63,7 @@ impl Servers {
         let mut cramped = self.room_kinds();
         cramped.retain(|RoomKind { class, copies }| {
             let counts =
-                |server: &Server| class.takes(server.entry.class) && server.is_up_and_heard();
+                |server: &Server| class.takes(server.entry.class) && server.standing().is_heard();
             let of = |bytes| raw_room(self.rooms(counts, bytes), usize::from(*copies));
             of(Usage::room_bytes) <= of(|usage| usage.capacity_bytes) / CRAMPED_PART
         });
@@ -86,7 +85,7 @@ impl Servers {
 
     /// Returns the free raw bytes of each class, for its volumes with the least parity.
     pub(crate) fn free_by_class(&self) -> BTreeMap<StorageClass, u64> {
-        // Usage that a server reported to an earlier leader may be long out of date.
+        // A class is omitted until its servers have reported, because older usage may be long stale.
         let known = self.room_kinds().into_iter().rev().filter(|kind| self.knows_all(kind.class));
         known.map(|kind| (kind.class, self.raw_room(kind))).collect()
     }
@@ -98,8 +97,10 @@ impl Servers {
     ) -> BTreeMap<Shortage, u64> {
         let mut shortages = BTreeMap::new();
         for RoomKind { class, copies } in kinds {
-            // Usage that a server reported to an earlier leader may be long out of date.
-            let counts = |server: &Server| class.takes(server.entry.class) && server.is_writable();
+            // Only servers that have reported count, because older usage may be long stale.
+            let counts = |server: &Server| {
+                class.takes(server.entry.class) && server.standing().is_writable()
+            };
             let of = |bytes| raw_room(self.rooms(counts, bytes), usize::from(copies));
             let (capacity, room) = (of(|usage| usage.capacity_bytes), of(Usage::room_bytes));
             let counted = self.servers.values().filter(|server| counts(server));
@@ -128,7 +129,9 @@ impl Servers {
 
     /// Returns the part of [`Self::overdraft`] in the fullest domain that a write needs.
     pub(super) fn overdraft_of_domain(&self, kind: RoomKind) -> u64 {
-        let counts = |server: &Server| kind.class.takes(server.entry.class) && server.is_writable();
+        let counts = |server: &Server| {
+            kind.class.takes(server.entry.class) && server.standing().is_writable()
+        };
         let rooms = self.rooms(counts, Usage::room_bytes);
         let excess =
             self.rooms(counts, |usage| usage.used_bytes.saturating_sub(usage.open_bytes()));
@@ -142,10 +145,7 @@ impl Servers {
     pub(super) fn rooms_for(&self, kind: RoomKind, without: &[ServerId]) -> Vec<u64> {
         let is_taken = |server: &Server| kind.class.takes(server.entry.class);
         let is_present = |server: &Server| {
-            // Writers wait for a scan to end, so they must not be told that there is no space.
-            let will_write = server.trouble.is_none() || server.is_scanning();
-            let is_well = server.entry.state != ServerState::Down && will_write;
-            is_well && !without.contains(&server.entry.id)
+            server.standing().offers_space() && !without.contains(&server.entry.id)
         };
         let mut rooms =
             self.rooms(|server| is_taken(server) && is_present(server), Usage::room_bytes);
@@ -175,12 +175,7 @@ impl Servers {
         counts: impl Fn(&Server) -> bool,
         bytes: impl Fn(&Server) -> u64,
     ) -> Vec<u64> {
-        let mut rooms: BTreeMap<&str, u64> = BTreeMap::new();
-        let is_for_data = |server: &&Server| server.entry.is_for_data() && counts(server);
-        for server in self.servers.values().filter(is_for_data) {
-            *rooms.entry(&server.entry.domain).or_default() += bytes(server);
-        }
-        rooms.into_values().collect()
+        totals(self.servers.values().filter(|it| it.entry.is_for_data() && counts(it)), bytes)
     }
 }
 

@@ -1,14 +1,18 @@
 //! Tests of server tracking: registration, silence, missing servers and full disks.
 
+use std::collections::BTreeSet;
+
+use super::inventory::LIST_INTERVAL;
 use super::*;
+use crate::namespace::query::Absences;
 use crate::service::leader::state::giving_way::{Allowance, Shortage};
 use okapifs_protocol::types::{
     Codec, MonitorId, OpSeq, Program, RoomKind, ShardHash, ShardIndex, ShardPlace, StripeId,
-    TicketKey, VolumePolicy, Width,
+    StripeRecord, TicketKey, VolumeId, VolumePolicy, Width,
 };
 use okapifs_protocol::wire::peers::Echo;
-use okapifs_protocol::wire::scan::ScanStage;
-use okapifs_protocol::wire::servers::{Register, Witnessed};
+use okapifs_protocol::wire::scan::{ScanProgress, ScanStage};
+use okapifs_protocol::wire::servers::{Listing, Register, Witnessed};
 use okapifs_runtime::fixtures::{at, shard};
 use okapifs_runtime::steady::Aging;
 

@@ -12,7 +12,8 @@
 use std::time::Duration;
 
 use super::closed::ClosedRanges;
-use super::{Cause, Inventory, LIST_INTERVAL, Server, Servers};
+use super::inventory::{Cause, Inventory, LIST_INTERVAL};
+use super::{Disk, Server, Servers};
 use okapifs_protocol::types::{ServerId, limits};
 use okapifs_protocol::wire::servers::Listing;
 use okapifs_runtime::{knob, sometimes};
@@ -27,7 +28,7 @@ const ADVANCE_TIMEOUT: Duration = Duration::from_secs(5);
 impl Servers {
     /// Returns the range that a server must list next, if any.
     pub(super) fn next_listing(&mut self, id: ServerId, now: Duration) -> Option<Listing> {
-        let server = self.servers.get(&id).filter(|server| !server.is_scanning())?;
+        let server = self.servers.get(&id).filter(|server| server.disk != Disk::Scanning)?;
         let due = match server.inventory {
             Inventory::Partial { cause, .. } => Some(cause),
             Inventory::Complete { at } => (now >= at + LIST_INTERVAL).then_some(Cause::Routine),
@@ -58,11 +59,11 @@ impl Servers {
         let comes_first = |other: &&Server| match other.inventory {
             Inventory::Partial { cause: theirs, .. } => {
                 let is_ahead = (other.advanced, theirs) < (server.advanced, cause);
-                other.has_turn(now) || (is_ahead && other.is_up_and_heard())
+                other.has_turn(now) || (is_ahead && other.standing().is_heard())
             }
             Inventory::Complete { .. } => false,
         };
-        let listing = self.servers.values().filter(|other| !other.is_scanning());
+        let listing = self.servers.values().filter(|other| other.disk != Disk::Scanning);
         let taken: u64 = listing.filter(comes_first).map(Server::share).sum();
         server.share() == 0 || taken + server.share() <= knob(TURNS, 2) * turn_bytes()
     }
