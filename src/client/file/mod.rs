@@ -37,7 +37,7 @@ use crate::file::tenure::Tenure;
 use crate::session::contact::GrantTerm;
 use okapifs_protocol::types::{Attr, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
 use okapifs_protocol::wire::lost_attrs::LostAttrs;
-use okapifs_protocol::wire::mutations::{HeldAttrs, LastPiece};
+use okapifs_protocol::wire::mutations::HeldAttrs;
 use okapifs_protocol::wire::queries::MapSlice;
 use okapifs_runtime::is_small;
 use okapifs_runtime::wait;
@@ -116,8 +116,6 @@ pub struct FrozenPart {
     /// The mtime of the writes, or `None` if a program has set the mtime since.
     pub(crate) mtime: Option<Timestamp>,
     pub(crate) sent: bool,
-    /// Set if this part was sent as one piece that releases the grant.
-    pub(crate) last: Option<LastPiece>,
 }
 
 impl File {
@@ -336,12 +334,6 @@ impl FileState {
     /// Returns true if a commit of the file is in flight.
     pub(crate) fn is_committing(&self) -> bool {
         self.frozen.iter().any(|part| part.sent)
-    }
-
-    /// Returns the piece in flight whose acceptance would save every write to the file.
-    pub(crate) fn last_piece(&self) -> Option<LastPiece> {
-        let [part] = &self.frozen[..] else { return None };
-        part.last.filter(|_| part.sent && self.failures.count() == 0)
     }
 
     /// Returns the locally set attributes that must still be sent to the monitors.

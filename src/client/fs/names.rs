@@ -14,7 +14,7 @@ use okapifs_protocol::types::limits::NAME_MAX;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId};
 use okapifs_protocol::wire::metadata::MUTATIONS_MAX;
 use okapifs_protocol::wire::mutations::{
-    Create, LastPiece, Op, Removed, Rename, RenameMode, Reply, TmpFile, Whiteout,
+    Create, Op, Removed, Rename, RenameMode, Reply, TmpFile, Whiteout,
 };
 use okapifs_protocol::wire::queries::{Answer, DirEntry, Query};
 use okapifs_runtime::sometimes;
@@ -275,21 +275,16 @@ impl Fs {
         let rename = Rename { parent, name, new_parent, new_name, mode };
         match self.unsaved_replacement(&rename).await {
             Some((source, file)) => self.commit_and_replace(session, rename, &source, &file).await,
-            None => self.send_rename(session, rename, None).await,
+            None => self.send_rename(session, rename).await,
         }
     }
 
-    async fn send_rename(
-        &self,
-        session: SessionId,
-        rename: Rename,
-        after: Option<LastPiece>,
-    ) -> Result<Vec<Ino>, Errno> {
+    async fn send_rename(&self, session: SessionId, rename: Rename) -> Result<Vec<Ino>, Errno> {
         let _losing = match rename.mode.replaces() {
             true => self.keep_what_is_open(rename.new_parent, &rename.new_name).await?,
             false => None,
         };
-        self.renamed(session, self.session.mutate_after(after, session, Op::Rename(rename)).await?)
+        self.renamed(session, self.session.mutate(session, Op::Rename(rename)).await?)
     }
 
     /// Applies the reply to a rename, and returns the inodes that it has moved.
@@ -461,7 +456,7 @@ impl Fs {
     }
 
     /// Commits a file, and renames it only if all of its data was accepted. A small file's rename
-    /// shares the request of its commit, or is sent right behind a commit that has already left.
+    /// shares the request of its commit, unless that has already left.
     async fn commit_and_replace(
         &self,
         session: SessionId,
@@ -478,21 +473,11 @@ impl Fs {
             file.state.lock().rider = Some(Box::new(rider));
             chained = Some((pending, losing));
         }
-        let last = tokio::select! {
-            () = self.flusher.flush(file) => None,
-            last = file.when(|state| state.last_piece()) => Some(last),
-        };
+        self.flusher.flush(file).await;
         if let Some((pending, _losing)) = chained {
             file.state.lock().rider = None;
             if let Some(mut replies) = pending.replies().await {
                 return self.renamed(session, replies.remove(0)?);
-            }
-        }
-        if last.is_some() {
-            sometimes!("a rename follows a commit");
-            match self.send_rename(session, rename.clone(), last).await {
-                Err(Errno::Busy) => self.flusher.flush(file).await,
-                renamed => return renamed,
             }
         }
         file.state.lock().failures.since(before)?;
@@ -500,7 +485,7 @@ impl Fs {
         let unreported = file.state.lock().failures.unreported();
         match unreported {
             Some(failure) if source.dv <= failure.dv => Err(failure.errno),
-            _ => self.send_rename(session, rename, None).await,
+            _ => self.send_rename(session, rename).await,
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::session::slots::{self, Taken};
 use crate::snapshot_dir;
 use okapifs_protocol::types::{Attr, Errno, SessionId};
 use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
-use okapifs_protocol::wire::mutations::{LastPiece, Mutation, Op, Reply};
+use okapifs_protocol::wire::mutations::{Mutation, Op, Reply};
 use okapifs_runtime::sometimes;
 use okapifs_runtime::task;
 use okapifs_runtime::wait;
@@ -36,8 +36,6 @@ pub(crate) enum Coupling {
     Independent,
     /// See [`Request::Chain`].
     Chain,
-    /// See [`Request::RenameAfter`].
-    After(LastPiece),
 }
 
 impl Session {
@@ -131,18 +129,7 @@ impl Session {
     }
 
     pub async fn mutate(self: &Arc<Self>, session: SessionId, op: Op) -> Result<Reply, Errno> {
-        self.mutate_after(None, session, op).await
-    }
-
-    /// Like [`Self::mutate`]. With a piece, `op` is a rename: see [`Request::RenameAfter`].
-    pub(crate) async fn mutate_after(
-        self: &Arc<Self>,
-        piece: Option<LastPiece>,
-        session: SessionId,
-        op: Op,
-    ) -> Result<Reply, Errno> {
-        let coupling = piece.map_or(Coupling::Independent, Coupling::After);
-        let mut replies = self.mutate_in_portions(session, vec![op], coupling).await;
+        let mut replies = self.mutate_all(session, vec![op]).await;
         replies.pop().unwrap_or(Err(Errno::Io))
     }
 
@@ -303,14 +290,10 @@ impl Session {
                 sometimes!("a chain is sent");
                 Request::Chain { session, mutations }
             }
-            Coupling::After(piece) => Request::RenameAfter { session, mutations, piece },
         };
         sometimes!("a change is sent");
         let response = self.monitors.call(&request).await.in_full();
-        let (Request::Mutate { mutations, .. }
-        | Request::Chain { mutations, .. }
-        | Request::RenameAfter { mutations, .. }) = request
-        else {
+        let (Request::Mutate { mutations, .. } | Request::Chain { mutations, .. }) = request else {
             unreachable!("made above")
         };
         let ops =

@@ -19,9 +19,7 @@ use crate::journal::requests;
 use crate::rider::{Replies, Rider};
 use crate::session::{Session, wrong_reply};
 use okapifs_protocol::types::{Errno, Ino, SessionId, StripePiece, StripeRecord, Timestamp};
-use okapifs_protocol::wire::mutations::{
-    Commit, CommitPiece, HeldAttrs, LastPiece, Op, PieceOutcome, Reply,
-};
+use okapifs_protocol::wire::mutations::{Commit, CommitPiece, HeldAttrs, Op, PieceOutcome, Reply};
 use okapifs_runtime::is_small;
 use okapifs_runtime::sometimes;
 
@@ -193,9 +191,8 @@ fn announce(ready: &Ready, riders: &mut Vec<Rider>) -> Commit {
         if release {
             state.grant.release();
         }
-        state.frozen[at].last =
-            last.get(ino).filter(|_| release).and_then(|at| only_piece(ready, *at));
-        if state.last_piece().is_some() {
+        // A rename may follow only a piece whose acceptance saves every write to the file.
+        if release && is_only_piece(ready, last[ino]) && state.failures.count() == 0 {
             riders.extend(state.rider.take().map(|rider| *rider));
         } else if state.rider.is_some() && !is_only {
             sometimes!("a rename waits for a later commit");
@@ -218,12 +215,10 @@ fn announce(ready: &Ready, riders: &mut Vec<Rider>) -> Commit {
     }
 }
 
-/// Returns the piece at this position, unless an earlier piece of the stripe belongs to its file.
-/// The pieces of one file are adjacent.
-fn only_piece(ready: &Ready, at: usize) -> Option<LastPiece> {
-    let piece = &ready.pieces[at];
-    let is_only = ready.pieces[..at].last().is_none_or(|before| before.ino != piece.ino);
-    is_only.then_some(LastPiece { stripe: ready.placed.record.id, offset: piece.file_offset })
+/// Returns true unless an earlier piece of the stripe belongs to the same file as the one at this
+/// position. The pieces of one file are adjacent.
+fn is_only_piece(ready: &Ready, at: usize) -> bool {
+    ready.pieces[..at].last().is_none_or(|before| before.ino != ready.pieces[at].ino)
 }
 
 /// Returns the dirty attributes, if any, to send before an announced commit. No further attributes

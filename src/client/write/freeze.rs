@@ -154,14 +154,7 @@ impl StripeBuilder {
             self.whole.push((file.ino, content.clone()));
         }
         let mtime = state.mtime();
-        state.frozen.push(FrozenPart {
-            seq: self.seq,
-            born,
-            pieces,
-            mtime,
-            sent: false,
-            last: None,
-        });
+        state.frozen.push(FrozenPart { seq: self.seq, born, pieces, mtime, sent: false });
     }
 
     pub fn finish(self, urgent: bool) -> Option<Frozen> {

@@ -167,7 +167,7 @@ pub enum Request {
     },
     /// [`Request::Mutate`] for a rename that is sent while its file's last commit is in flight. The
     /// leader waits briefly for that commit. The reply is [`Errno::Busy`] unless the file that the
-    /// rename moves then contains the piece.
+    /// rename moves then contains the piece. Only mounts of 0.4.0 send it.
     RenameAfter { session: SessionId, mutations: Vec<Mutation>, piece: LastPiece },
     /// Answered by [`Response::Recovery`], and never forwarded to the leader.
     Recovery(recovery::Request),

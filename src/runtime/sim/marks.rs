@@ -91,7 +91,6 @@ pub const MARKS: &[&str] = &[
     NAME_LOST,
     "a change is refused after a loss",
     "a commit is refused",
-    "a rename follows a commit",
     "a rename waits for a later commit",
     "attributes are set while a command is in flight",
     "a chown meets a file with privileges",

@@ -8,7 +8,6 @@ const WORK_MARKS: &[&str] = &[
     "a stripe is placed",
     "a change is sent",
     "a rename is deferred",
-    "a rename follows a commit",
     "deferred operations are sent",
 ];
 /// Marks that a daemon may reach while it restarts.

@@ -19,6 +19,7 @@ mod delegations;
 mod doors;
 mod expulsion;
 mod janitors;
+mod late_renames;
 mod leaderships;
 mod locks;
 mod losses;

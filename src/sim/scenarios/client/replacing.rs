@@ -77,14 +77,14 @@ impl<'a> Replacement<'a> {
 }
 
 fn is_rename(request: &Request) -> bool {
-    matches!(request, Request::RenameAfter { .. })
+    !is_chain(request) && ops(request).any(|op| matches!(op, Op::Rename(_)))
 }
 
 async fn replacing_a_file_takes_three_round_trips(client: &Client<'_>) {
     let files = Replacement::new(client).await;
     // The first two round trips are the creation and the put.
     soon(files.rename()).await.unwrap();
-    assert_eq!([is_chain, is_rename, is_plain_rename].map(|is| client.tap.count(is)), [1, 0, 0]);
+    assert_eq!([is_chain, is_rename].map(|is| client.tap.count(is)), [1, 0]);
     files.check(b"new").await;
 }
 
@@ -108,7 +108,7 @@ async fn a_rename_waits_until_its_refused_commit_is_repeated(client: &Client<'_>
 async fn a_rename_fails_if_its_commit_is_lost(client: &Client<'_>) {
     let files = Replacement::new(client).await;
     assert_eq!(join!(client.refuse_commits(TOO_OFTEN), files.rename()).1, Err(Errno::Io));
-    assert_eq!(client.tap.count(is_rename), 1);
+    assert_eq!(client.tap.count(is_rename), 0);
     files.check(b"old").await;
 }
 
@@ -116,7 +116,7 @@ async fn a_rename_whose_reply_is_lost_is_applied_once(client: &Client<'_>) {
     let files = Replacement::watched(client).await;
     let lose = async { soon(client.tap.hold(Stage::Reply, is_rename)).await.lose() };
     assert_eq!(join!(lose, files.rename()).1, Ok(()));
-    assert_eq!((client.tap.count(is_rename), client.tap.count(is_plain_rename)), (2, 0));
+    assert_eq!(client.tap.count(is_rename), 2);
     files.check(b"new").await;
 }
 
@@ -124,7 +124,7 @@ async fn a_chained_rename_whose_reply_is_lost_is_applied_once(client: &Client<'_
     let files = Replacement::new(client).await;
     let lose = async { client.tap.hold(Stage::Reply, is_chain).await.lose() };
     assert_eq!(join!(lose, files.rename()).1, Ok(()));
-    assert_eq!([is_chain, is_rename, is_plain_rename].map(|is| client.tap.count(is)), [2, 0, 0]);
+    assert_eq!([is_chain, is_rename].map(|is| client.tap.count(is)), [2, 0]);
     files.check(b"new").await;
 }
 
@@ -136,10 +136,6 @@ async fn a_chained_rename_survives_an_eviction(client: &Client<'_>) {
         assert_eq!(client.fs.lookup(files.dir, b"new").await, Err(Errno::NotFound));
         assert_eq!(client.fs.sync_and_report(|| true).await, Ok(()));
     }
-}
-
-fn is_plain_rename(request: &Request) -> bool {
-    !is_chain(request) && ops(request).any(|op| matches!(op, Op::Rename(_)))
 }
 
 async fn a_waiting_rename_delays_no_commit(client: &Client<'_>) {
