@@ -209,7 +209,7 @@ impl Fs {
             self.session.mutate_all(self.session.id(), releases).await;
             self.session.return_inodes(Duration::ZERO).await;
             let mut held = self.files.all();
-            held.retain(|file| !file.state.lock().grant.is_unheld());
+            held.retain(|file| !file.state().grant.is_unheld());
             self.grants
                 .recall(held.iter().map(|file| (file.ino, Some(Arc::clone(file)))).collect());
             for file in held {
@@ -254,7 +254,7 @@ impl Fs {
         self.accesses.tell().await;
         let held = self.files.all();
         for file in &held {
-            let mut state = file.state.lock();
+            let mut state = file.change();
             state.lease.waive();
             state.grant.recall();
         }

@@ -58,13 +58,8 @@ pub(crate) struct Use(Arc<File>, SessionId);
 
 impl Drop for Use {
     fn drop(&mut self) {
-        let mut state = self.0.state.lock();
+        let mut state = self.0.change();
         state.users -= u32::from(state.session == self.1);
-        let awaited = state.users == 0;
-        drop(state);
-        if awaited {
-            self.0.changed.notify_waiters();
-        }
     }
 }
 
@@ -89,15 +84,14 @@ impl Grants {
     }
 
     /// Takes the exclusive grant, unless `session` has it already, and keeps it while the result
-    /// lives. Waits for other sessions to give it up. Fails with [`Errno::Stale`] if `session`
-    /// ends.
+    /// lives. Waits for other sessions to give it up.
     pub(crate) async fn hold(
         self: &Arc<Self>,
         session: SessionId,
         file: &Arc<File>,
-    ) -> Result<Use, Errno> {
+    ) -> Result<Use, ChangeError> {
         self.session.wait_for_grant_term().await;
-        let next = file.when(|state| {
+        let next = file.change_when(|state| {
             if self.session.id() != session {
                 return Some(Next::SessionEnded);
             }
@@ -109,7 +103,7 @@ impl Grants {
         match next.await {
             Next::Go(held) => Ok(held),
             Next::Acquire => self.acquire(session, file).await,
-            Next::SessionEnded => Err(ChangeError::SessionEnded.errno()),
+            Next::SessionEnded => Err(ChangeError::TryAgain),
         }
     }
 
@@ -121,11 +115,11 @@ impl Grants {
         file: &Arc<File>,
         size: u64,
         mtime: Option<Timestamp>,
-    ) -> Option<Result<Attr, Errno>> {
+    ) -> Option<Result<Attr, ChangeError>> {
         let asks = |state: &mut FileState| {
             self.session.id() == session && state.is_clean() && state.grant.ask()
         };
-        if !self.session.is_working() || !asks(&mut file.state.lock()) {
+        if !self.session.is_working() || !asks(&mut file.change()) {
             return None;
         }
         let (grants, file, ino) = (Arc::clone(self), Arc::clone(file), file.ino);
@@ -135,7 +129,7 @@ impl Grants {
             let mut replies = grants.session.mutate_chain(session, ops).await;
             let acquired = unpack!(Reply::Inode, replies.remove(0));
             let truncated = unpack!(Reply::Inode, replies.remove(0));
-            let mut state = file.state.lock();
+            let mut state = file.change();
             match (acquired.ok().filter(|_| grants.session.id() == session), &truncated) {
                 (None, _) => state.grant.refused(),
                 (Some(attr), Err(_)) => grants.granted(&file, &mut state, attr, session),
@@ -146,23 +140,21 @@ impl Grants {
                         grants.session.losses().discarded(ino);
                     }
                     state.emptied |= size == 0 && before.size > 0;
-                    grants.session.journal.record_file(ino, &state);
                 }
             }
             if state.handles == 0 && state.may_release() {
                 grants.flusher.release_later(&file);
             }
             drop(state);
-            file.changed.notify_waiters();
             // An applied truncation must not be repeated, even if the session has ended since.
             truncated
         }));
-        Some(work.await.unwrap_or(Err(Errno::Io))).filter(|reply| *reply != Err(Errno::NotTried))
+        Some(work.await.unwrap_or(Err(Errno::Io.into()))).filter(|reply| *reply != Err(Errno::NotTried.into()))
     }
 
     /// Records the grant that came with a newly created file.
     pub(crate) fn created(self: &Arc<Self>, file: &Arc<File>, attr: Attr, creator: SessionId) {
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if !matches!(state.grant, Grant::None) || self.session.id() != creator {
             // Either another program opened the file before the reply to its creation arrived, or
             // the session was lost together with the grant.
@@ -188,7 +180,7 @@ impl Grants {
     /// Handles a recall: commits all buffered data and releases the grants of these files.
     pub(crate) fn recall(self: &Arc<Self>, files: Vec<(Ino, Option<Arc<File>>)>) {
         for (ino, file) in files {
-            if !file.is_some_and(|file| self.begin_recall(&file, &mut file.state.lock())) {
+            if !file.is_some_and(|file| self.begin_recall(&file, &mut file.change())) {
                 self.early.lock().insert(ino, self.session.monotonic());
             }
         }
@@ -207,13 +199,11 @@ impl Grants {
         if wait.is_zero() || state.grant.is_recalled() {
             state.tenure.surrendered = Some(now);
             state.grant.recall();
-            // A write that waits for the backlog must proceed now.
-            file.changed.notify_waiters();
             task::spawn(grants.give_up(file));
         } else {
             task::spawn(async move {
                 tokio::time::sleep(wait).await;
-                grants.begin_recall(&file, &mut file.state.lock());
+                grants.begin_recall(&file, &mut file.change());
             });
         }
         true
@@ -233,7 +223,7 @@ impl Grants {
     pub(crate) async fn release(&self, mut releasing: Vec<Arc<File>>) {
         let session = self.session.id();
         releasing.retain(|file| {
-            let mut state = file.state.lock();
+            let mut state = file.change();
             let may = state.may_release() && state.session == session;
             if may {
                 state.grant.release();
@@ -244,7 +234,7 @@ impl Grants {
             return;
         }
         // Attributes are still dirty if their data was lost, or if no data was ever written.
-        let attrs = releasing.iter().filter_map(|file| file.state.lock().dirty_attrs());
+        let attrs = releasing.iter().filter_map(|file| file.state().dirty_attrs());
         let mut ops: Vec<Op> = attrs.map(|set| Op::SetHeld(vec![set])).collect();
         let sets = ops.len();
         ops.extend(releasing.iter().map(|file| Op::Release { ino: file.ino }));
@@ -257,37 +247,35 @@ impl Grants {
                 log::debug!("inode {}: release: {errno}", file.ino);
             }
             // The grant was released, or it ended with the file or the session.
-            file.state.lock().grant.released();
-            file.changed.notify_waiters();
+            file.change().grant.released();
         }
     }
 
-    async fn acquire(self: &Arc<Self>, session: SessionId, file: &Arc<File>) -> Result<Use, Errno> {
+    async fn acquire(self: &Arc<Self>, session: SessionId, file: &Arc<File>) -> Result<Use, ChangeError> {
         let (done, result) = oneshot::channel();
         let (grants, file) = (Arc::clone(self), Arc::clone(file));
         // A separate task, so that it completes even if the caller is cancelled.
         task::spawn(async move {
             let reply = grants.session.mutate(session, Op::Acquire { ino: file.ino }).await;
-            let mut state = file.state.lock();
+            let mut state = file.change();
             let result = match reply {
                 // Whatever the reply says, the grant has ended with its session.
-                _ if grants.session.id() != session => Err(ChangeError::SessionEnded.errno()),
+                _ if grants.session.id() != session => Err(ChangeError::TryAgain),
                 Ok(Reply::Inode(attr)) => {
                     grants.granted(&file, &mut state, attr, session);
                     Ok(begin_use(&file, &mut state))
                 }
-                Ok(_) => Err(wrong_reply()),
+                Ok(_) => Err(wrong_reply().into()),
                 Err(errno) => Err(errno),
             };
             if result.is_err() {
                 state.grant.refused();
             }
             drop(state);
-            file.changed.notify_waiters();
             // If the caller is gone, the `Use` is dropped at once.
             drop(done.send(result));
         });
-        result.await.unwrap_or(Err(Errno::Io))
+        result.await.unwrap_or(Err(Errno::Io.into()))
     }
 
     /// Saves all uncommitted data on local disk, for a mount that shuts down while the cluster
@@ -308,7 +296,7 @@ impl Grants {
 
     /// Takes all data of a file that may not have reached the cluster.
     fn take_unsaved(&self, file: &Arc<File>) -> Option<Replay> {
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if state.gone || state.is_clean() {
             return None;
         }
@@ -355,7 +343,7 @@ impl Grants {
             let asked = self.session.query(Query::Attr { ino: file.ino }).await;
             // A recall may overtake the reply. The attributes are then not cached, and the lease is
             // not recorded until that recall has finished.
-            if self.session.cached_attr(file.ino).is_some() && file.state.lock().lease.obtained() {
+            if self.session.cached_attr(file.ino).is_some() && file.change().lease.obtained() {
                 return;
             }
             if asked.is_err() {
@@ -364,7 +352,7 @@ impl Grants {
             tokio::time::sleep(LEASE_RETRY_DELAY).await;
         }
         // Continue without a lease, because other mounts are waiting.
-        file.when(|state| state.lease.obtained().then_some(())).await;
+        file.change_when(|state| state.lease.obtained().then_some(())).await;
     }
 }
 

@@ -16,6 +16,7 @@
 //! | changes that share another task's request | `rider` |
 //! | predictors of access | `prefetch` |
 //! | the loss of a session | `session::contact` (diagram), `session`, `reconnect` |
+//! | the calls that fail after a loss | `losses` |
 //! | the state that survives a crash or an upgrade | `journal`, `reconnect::restart` |
 //! | file locks (flock and fcntl) | `locks` |
 //! | reports for `okapifs who` and `okapifs top` | `activity` |
@@ -53,6 +54,7 @@ pub mod journal;
 mod leases;
 mod locks;
 mod memory;
+pub mod losses;
 mod metadata_cache;
 mod mutex;
 pub mod net;

@@ -111,7 +111,7 @@ impl Leases {
     /// evict it. If it stays, the monitors must keep it when its last name is removed.
     async fn end(&self, inos: &[Ino], files: &Files) -> Vec<(Ino, u64)> {
         if let Some(kernel) = self.kernel.get() {
-            let is_used = |ino| files.find(ino).is_some_and(|file| file.state.lock().is_used());
+            let is_used = |ino| files.find(ino).is_some_and(|file| file.state().is_used());
             let closed = inos.iter().copied().filter(|ino| !is_used(*ino)).collect();
             kernel.forget_entirely(closed).await;
         }
@@ -125,7 +125,7 @@ impl Leases {
         join_all(open.iter().map(|file| self.drop_pages(file, 0..u64::MAX))).await;
         metadata.await;
         let second_stages = open.iter().filter_map(|file| {
-            let read_meanwhile = file.state.lock().lease.block_reads()?;
+            let read_meanwhile = file.change().lease.block_reads()?;
             Some(self.drop_pages(file, read_meanwhile))
         });
         join_all(second_stages).await;
@@ -188,7 +188,7 @@ impl Leases {
         *self.returns.lock() = Returns::default();
         let leased: HashSet<Ino> = invalid.iter().map(|invalid| invalid.ino).collect();
         let open = files.all().into_iter().filter(|file| {
-            let state = file.state.lock();
+            let state = file.state();
             state.handles > 0 && (leased.contains(&file.ino) || state.may_have_pages())
         });
         let pages = open.map(|file| Stale::all_pages(file.ino)).collect();
@@ -211,7 +211,7 @@ impl Leases {
     pub(crate) async fn evict(self: Arc<Self>, session: Arc<Session>, files: Arc<Files>) {
         loop {
             tokio::time::sleep(EVICT_INTERVAL).await;
-            let is_open = |ino| files.find(ino).is_some_and(|file| file.state.lock().handles > 0);
+            let is_open = |ino| files.find(ino).is_some_and(|file| file.state().handles > 0);
             let given_up = self.cache.lock().evict(session.monotonic(), is_open);
             let inos: Vec<Ino> = given_up.iter().map(|invalid| invalid.ino).collect();
             let pins = self.end(&inos, &files).await;
@@ -242,7 +242,7 @@ impl Leases {
 /// Starts to drop the pages of a file whose lease was recalled, and adds the file to `open`.
 /// Returns false if an earlier recall is already doing that.
 fn begin_invalidation(file: &Arc<File>, is_cached: bool, open: &mut Vec<Arc<File>>) -> bool {
-    let mut state = file.state.lock();
+    let mut state = file.change();
     if state.lease.recall().is_some() {
         return false;
     }
@@ -256,6 +256,5 @@ fn begin_invalidation(file: &Arc<File>, is_cached: bool, open: &mut Vec<Arc<File
 }
 
 fn end_invalidation(file: &File) {
-    file.state.lock().lease.end_recall();
-    file.changed.notify_waiters();
+    file.change().lease.end_recall();
 }

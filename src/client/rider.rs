@@ -7,11 +7,12 @@
 
 use tokio::sync::oneshot;
 
+use crate::session::change_error::ChangeError;
 use super::journal::requests;
 use okapifs_protocol::types::{Errno, SessionId};
 use okapifs_protocol::wire::mutations::{Op, Reply};
 
-pub(crate) type Replies = Vec<Result<Reply, Errno>>;
+pub(crate) type Replies = Vec<Result<Reply, ChangeError>>;
 
 #[derive(Debug)]
 pub(crate) struct Rider {
@@ -53,6 +54,6 @@ impl Rider {
 impl PendingReplies {
     /// Waits until the rider is answered or dropped. Returns `None` if nothing was tried.
     pub(crate) async fn replies(self) -> Option<Replies> {
-        self.0.await.ok().filter(|replies| replies.first() != Some(&Err(Errno::NotTried)))
+        self.0.await.ok().filter(|replies| replies.first() != Some(&Err(Errno::NotTried.into())))
     }
 }

@@ -159,7 +159,7 @@ impl Serving {
 fn check_journal(fs: &Fs) {
     for (ino, _, blocks) in fs.journal().unsaved_data() {
         let is_idle = fs.files.find(ino).is_none_or(|file| {
-            let state = file.state.lock();
+            let state = file.state();
             state.is_flushed(Duration::MAX) && state.users == 0 && state.changing == 0
         });
         if is_idle && !blocks.is_empty() {

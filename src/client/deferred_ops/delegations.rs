@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
+use crate::session::change_error::ChangeError;
 use crate::metadata_cache::footprint::inodes_of;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId};
 use okapifs_protocol::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp};
@@ -333,7 +334,7 @@ impl DeferredOps {
     }
 
     /// Records the reply to a change.
-    pub fn end(&mut self, op: &Op, reply: &Result<Reply, Errno>, now: Duration) {
+    pub fn end(&mut self, op: &Op, reply: &Result<Reply, ChangeError>, now: Duration) {
         let over = busy_by(op);
         if !over.is_empty() {
             self.note_change(op.removes_name(), now);

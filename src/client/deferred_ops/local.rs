@@ -1,6 +1,7 @@
 //! The operations on names that can be deferred. Each applies its change to the metadata cache
 //! and queues it, or returns `None` if the caller must ask the monitors.
 
+use crate::session::change_error::ChangeError;
 use super::delegations::DeferredOps;
 use super::sender;
 use crate::file::FileState;
@@ -22,7 +23,7 @@ impl Fs {
         &self,
         create: &Create,
         session: SessionId,
-    ) -> Result<Option<Attr>, Errno> {
+    ) -> Result<Option<Attr>, ChangeError> {
         let (queue, dir) = (&self.session.deferred, create.parent);
         let may_defer = (create.open || create.kind != FileKind::Directory)
             && queue.lock().may_change(dir, session, self.session.monotonic())
@@ -125,7 +126,7 @@ impl Fs {
             })?;
         sometimes!("a rename is deferred");
         if let Some(file) = self.files.find(ino) {
-            file.state.lock().base.iter_mut().for_each(|base| base.ctime = base.ctime.max(time));
+            file.change().base.iter_mut().for_each(|base| base.ctime = base.ctime.max(time));
         }
         Some(ino)
     }
@@ -193,7 +194,7 @@ impl Fs {
     /// Returns true if the file's state meets the condition, or if this mount has no state for the
     /// file.
     fn is_file_state(&self, ino: Ino, is: impl Fn(&FileState) -> bool) -> bool {
-        self.files.find(ino).is_none_or(|file| is(&file.state.lock()))
+        self.files.find(ino).is_none_or(|file| is(&file.state()))
     }
 }
 
@@ -206,5 +207,5 @@ fn is_closed_and_saved(state: &FileState) -> bool {
         && is_quiet(state)
         && state.grant.is_settled()
         && !state.grant.has_dirty_attrs()
-        && state.failures.last.is_none()
+        && state.losses.since(0).is_ok()
 }

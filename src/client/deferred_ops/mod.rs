@@ -36,7 +36,7 @@
 //!
 //! The metadata cache predicts each operation's result (`metadata_cache/deferred_ops.rs`).
 //! [`reconnect`](super::reconnect) replays refused operations together with unsaved data, and
-//! [`losses`](crate::session::losses) remembers the names that were lost.
+//! [`losses`](crate::losses) remembers the names that were lost.
 
 mod attrs;
 mod bursts;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::{MappedMutexGuard, MutexGuard};
 
+use crate::session::change_error::ChangeError;
 use super::delegations::IDLE;
 use super::queue::ReservedInodes;
 use crate::session::{Session, unpack};
@@ -26,13 +27,13 @@ impl Session {
         self: &Arc<Self>,
         session: SessionId,
         op: Op,
-    ) -> Result<Reply, Errno> {
+    ) -> Result<Reply, ChangeError> {
         let mut has_returned = false;
         let freed_at = self.deferred.lock().last_removal.map(|at| at + FREEING_TIME);
         loop {
             let is_freeing = Some(self.monotonic()) < freed_at;
             let reply = self.mutate(session, op.clone()).await;
-            if reply != Err(Errno::OverQuota) {
+            if reply != Err(Errno::OverQuota.into()) {
                 return reply;
             }
             if !has_returned && self.return_inodes(Duration::ZERO).await {
@@ -51,7 +52,7 @@ impl Session {
         self: &Arc<Self>,
         session: SessionId,
         dir: &Attr,
-    ) -> Result<Option<MappedMutexGuard<'_, u64>>, Errno> {
+    ) -> Result<Option<MappedMutexGuard<'_, u64>>, ChangeError> {
         let mut reserved = self.deferred.reserved.lock().await;
         if self.id() != session {
             return Ok(None);

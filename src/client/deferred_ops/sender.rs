@@ -86,7 +86,7 @@ async fn send_batch(Reconnector { session, files, .. }: &Reconnector) -> Result<
         rider.answer(&mut replies);
     }
     if let [Err(errno)] = replies[..] {
-        return Err(Refused { batch, are_in_doubt: errno == ChangeError::InDoubt.errno() });
+        return Err(Refused { batch, are_in_doubt: errno == ChangeError::IN_DOUBT });
     }
     session.deferred.settle(batch.len());
     Ok(())
@@ -116,7 +116,7 @@ async fn replay(reconnector: &Reconnector, Refused { mut batch, are_in_doubt }: 
 fn release_if_closed(files: &Files, op: &mut DeferredOp) {
     let DeferredOp::Make { create, .. } = op else { return };
     let Some(file) = files.find(create.ino) else { return };
-    let mut state = file.state.lock();
+    let mut state = file.change();
     if !state.is_used() && state.may_release() && !state.grant.has_dirty_attrs() {
         state.grant.revoked();
         create.open = false;

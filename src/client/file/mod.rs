@@ -1,12 +1,12 @@
 //! The client's state for one file: its grant, its map, and its uncommitted data.
 //!
-//! [`Grant`], [`Pin`] and [`PageLease`] are independent state machines, each with a diagram. The
-//! other files of this folder are pure too.
+//! [`Grant`], [`Pin`] and [`PageLease`] are independent state machines, each with a diagram. 
+//! [`change`] guards the state, and the other files of this folder are pure.
 //!
 //! The state lock is held only briefly, and never across a wait. Use [`File::when`] to wait.
 
 pub(crate) mod dirty_attrs;
-pub(crate) mod failures;
+pub(crate) mod change;
 pub(crate) mod grant;
 pub(crate) mod page_lease;
 pub(crate) mod pin;
@@ -14,12 +14,13 @@ pub(crate) mod tenure;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Notify;
 
+use crate::session::change_error::ChangeError;
 use super::mutex::{Invariants, Mutex, rank};
 use super::rider::Rider;
 use super::session::Session;
@@ -29,26 +30,26 @@ use super::write::core::cut::Cut;
 use crate::content::extent_map::FileMap;
 use crate::content::layers::{Layers, Source};
 use crate::content::{BLOCK64, block_start, shared};
-use crate::file::failures::Failures;
+use crate::journal::Journal;
+use crate::losses::file::FileLosses;
 use crate::file::grant::{Grant, Privileges};
 use crate::file::page_lease::PageLease;
 use crate::file::pin::Pin;
 use crate::file::tenure::Tenure;
 use crate::session::contact::GrantTerm;
-use okapifs_protocol::types::{Attr, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
+use okapifs_protocol::types::{Attr, Ino, SessionId, StripePiece, Timestamp, VolumeId};
 use okapifs_protocol::wire::lost_attrs::LostAttrs;
 use okapifs_protocol::wire::mutations::HeldAttrs;
 use okapifs_protocol::wire::queries::MapSlice;
 use okapifs_runtime::is_small;
-use okapifs_runtime::wait;
 
 #[derive(Debug)]
 pub struct File {
     pub ino: Ino,
-    /// The file's mutable state.
-    pub state: Mutex<FileState, { rank::FILE_STATE }, StateInvariants>,
-    /// Notified after every state change that a task may be waiting for.
-    pub(crate) changed: Notify,
+    state: Mutex<FileState, { rank::FILE_STATE }, StateInvariants>,
+    /// Notified after every change of the state.
+    changed: Notify,
+    journal: Journal,
     /// Held while changing the content, so that changes run one at a time and each sees the
     /// previous one. Flushing, committing and releasing do not take it.
     pub(crate) order: tokio::sync::Mutex<()>,
@@ -97,11 +98,7 @@ pub struct FileState {
     pub(crate) pin: Pin,
     /// The file's last name was removed, so nothing needs to be committed once it is closed.
     pub(crate) gone: bool,
-    pub failures: Failures,
-    /// How often data of this file was parked, or a replay has lost its attributes or its name.
-    pub(crate) replay_losses: u64,
-    /// When its data was last replayed, and the value of `replay_losses` then.
-    pub(crate) replayed: Option<(Duration, u64)>,
+    pub losses: FileLosses,
     pub(crate) used: Duration,
 }
 
@@ -119,11 +116,12 @@ pub struct FrozenPart {
 }
 
 impl File {
-    pub(crate) fn new(ino: Ino) -> Arc<Self> {
+    pub(crate) fn new(ino: Ino, journal: &Journal) -> Arc<Self> {
         Arc::new(Self {
             ino,
             state: Mutex::default(),
             changed: Notify::new(),
+            journal: journal.clone(),
             order: tokio::sync::Mutex::default(),
             checked: tokio::sync::Mutex::default(),
             next_check: AtomicU64::new(1),
@@ -131,9 +129,10 @@ impl File {
         })
     }
 
-    /// Waits until `ready` returns a value. It is called at once and after every state change.
-    pub async fn when<T>(&self, mut ready: impl FnMut(&mut FileState) -> Option<T>) -> T {
-        wait::until(&self.changed, || ready(&mut self.state.lock())).await
+    /// Counts a read of the kernel as answered.
+    pub(crate) fn end_read(&self) {
+        self.reads[1].fetch_add(1, Ordering::SeqCst);
+        self.changed.notify_waiters();
     }
 
     /// Answers from the state of a file whose grant this mount holds, or returns `None` if it does
@@ -166,8 +165,8 @@ impl File {
     }
 
     /// Marks a command that changes a range of the file as in flight, until the guard is dropped.
-    pub(crate) fn change(&self) -> Changing<'_> {
-        self.state.lock().changing += 1;
+    pub(crate) fn begin_command(&self) -> Changing<'_> {
+        self.change().changing += 1;
         Changing(self)
     }
 }
@@ -176,21 +175,19 @@ pub(crate) struct Changing<'a>(&'a File);
 
 impl Drop for Changing<'_> {
     fn drop(&mut self) {
-        self.0.state.lock().changing -= 1;
-        self.0.changed.notify_waiters();
+        self.0.change().changing -= 1;
     }
 }
 
 /// The rules that span several fields of a [`FileState`].
 #[derive(Debug, Default)]
-pub struct StateInvariants;
+struct StateInvariants;
 
 impl Invariants<FileState> for StateInvariants {
     fn check(state: &FileState) {
         assert!(state.readers <= state.handles, "each reader is a handle");
         assert!(state.is_used() || state.pin.generation().is_none(), "a pin has leaked");
-        assert!(state.replayed.is_none_or(|(_, losses)| losses <= state.replay_losses));
-        assert!(state.replay_losses <= state.failures.count(), "each loss is a failure");
+        state.losses.check();
     }
 }
 
@@ -259,16 +256,6 @@ impl FileState {
         self.frozen.iter().any(|part| part.seq == seq)
     }
 
-    /// Whether a frozen part may contain bytes that were replayed.
-    pub(crate) fn is_replayed(&self, part: &FrozenPart) -> bool {
-        self.replayed.is_some_and(|(at, _)| part.born <= at)
-    }
-
-    /// Whether the cluster has refused data of the last replay.
-    pub(crate) fn has_lost_replay(&self) -> bool {
-        self.replayed.is_some_and(|(_, losses)| losses < self.replay_losses)
-    }
-
     /// Whether the file is held under the grant of that session.
     pub(crate) fn is_granted_in(&self, session: SessionId) -> bool {
         self.grant.is_held() && self.session == session
@@ -289,9 +276,9 @@ impl FileState {
         self.granted_size().unwrap_or_else(|_| unheld())
     }
 
-    /// Returns the size, including dirty data, or [`Errno::Stale`] if the grant has been lost.
-    pub(crate) fn granted_size(&self) -> Result<u64, Errno> {
-        self.grant.holding().map(|holding| holding.size).ok_or(Errno::Stale)
+    /// Returns the size, including dirty data, unless the grant has been lost.
+    pub(crate) fn granted_size(&self) -> Result<u64, ChangeError> {
+        self.grant.holding().map(|holding| holding.size).ok_or(ChangeError::TryAgain)
     }
 
     pub(crate) fn set_size(&mut self, size: u64) {
@@ -505,7 +492,7 @@ impl FileState {
         self.set_size(size);
         if size == 0 {
             // An earlier loss no longer matters, because the content was discarded.
-            self.failures.last = None;
+            self.losses.discard();
         }
     }
 }
@@ -555,6 +542,6 @@ mod tests {
     #[test]
     #[should_panic = "a pin has leaked"]
     fn the_invariants_are_checked_when_the_guard_drops() {
-        File::new(Ino(1)).state.lock().pin.confirmed(1);
+        File::new(Ino(1), &Journal::default()).change().pin.confirmed(1);
     }
 }

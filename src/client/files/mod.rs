@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use self::rows::FileRow;
-use super::file::failures::Failures;
+use super::file::change::FileRow;
 use super::file::grant::Grant;
 use super::file::{File, FileState};
 use super::fs::args::{Handle, OpenMode};
 use super::journal::{Journal, requests};
+use super::losses::file::{FileCall, Seen};
 use super::mutex::{Mutex, RwLock, rank};
 use super::prefetch::readahead::ReadAhead;
 use super::session::Session;
@@ -48,11 +48,7 @@ pub struct OpenFile {
     /// The thread that opened it, and when. An upgrade or a crash loses this.
     pub(crate) opener: OnceLock<(u32, Duration)>,
     pub(crate) ahead: Arc<Mutex<ReadAhead>>,
-    /// How many of the file's failures an fsync through this handle has reported.
-    pub(crate) seen: AtomicU64,
-    /// The value of [`FileState::replay_losses`] when it was opened, or when a write last failed
-    /// because of one.
-    replay_losses_seen: AtomicU64,
+    pub(crate) seen: Mutex<Seen>,
     /// A lock taken through this handle was lost, so the program must not continue as if it held
     /// it.
     pub(crate) is_lost: AtomicBool,
@@ -75,28 +71,23 @@ impl Reading {
 impl Drop for Reading {
     fn drop(&mut self) {
         self.0.reads[1].fetch_add(1, Ordering::SeqCst);
-        self.0.file.reads[1].fetch_add(1, Ordering::SeqCst);
-        self.0.file.changed.notify_waiters();
+        self.0.file.end_read();
     }
 }
 
 impl OpenFile {
     /// Whether the file has had a loss that no write through this handle has reported.
     pub(crate) fn has_missed_loss(&self, state: &FileState) -> bool {
-        self.replay_losses_seen.load(Ordering::Relaxed) < state.replay_losses
+        state.losses.has_new_gap(&self.seen.lock())
     }
 
     /// Fails once after each such loss, so that a program does not keep writing after a gap.
     pub(crate) fn take_missed_loss(&self, journal: &Journal) -> Result<(), Errno> {
-        let FileState { replay_losses: losses, failures: Failures { last, .. }, .. } =
-            *self.file.state.lock();
-        let seen = self.replay_losses_seen.fetch_max(losses, Ordering::Relaxed);
-        if seen >= losses {
-            return Ok(());
-        }
-        let errno = journal.reports(last.map_or(Errno::Io, |failure| failure.errno));
-        journal.record_handle(self);
-        Err(errno)
+        let outcome = self.file.change().losses.must_fail(FileCall::Write(&mut self.seen.lock()));
+        outcome.inspect_err(|errno| {
+            journal.reports(*errno);
+            journal.record_handle(self);
+        })
     }
 
     pub(crate) fn reads_ended(&self) -> u64 {
@@ -164,7 +155,7 @@ impl Files {
     }
 
     pub fn get(&self, ino: Ino) -> Arc<File> {
-        Arc::clone(self.table.lock().entry(ino).or_insert_with(|| File::new(ino)))
+        Arc::clone(self.table.lock().entry(ino).or_insert_with(|| File::new(ino, &self.journal)))
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<File>> {
@@ -228,7 +219,7 @@ impl Files {
 
     /// Returns true if any file is open without the monitors knowing.
     pub(crate) fn any_is_open_unpinned(&self) -> bool {
-        self.handles.read().values().any(|open| open.file.state.lock().is_open_unpinned())
+        self.handles.read().values().any(|open| open.file.state().is_open_unpinned())
     }
 
     pub(crate) fn generation(&self) -> u64 {
@@ -245,7 +236,7 @@ impl Files {
     ) -> Handle {
         let open = self.open_as(self.next_handle(), file, mode, pin, snapshot);
         self.journal.add_handle(open.handle, file.ino, mode);
-        if file.state.lock().failures.count() > 0 {
+        if file.state().losses.count() > 0 {
             self.journal.record_handle(&open);
         }
         open.handle
@@ -259,14 +250,14 @@ impl Files {
         pin: Option<u64>,
         snapshot: Option<SnapshotHold>,
     ) -> Arc<OpenFile> {
-        let (seen, replay_losses) = {
-            let mut state = file.state.lock();
+        let seen = {
+            let mut state = file.change();
             state.handles += 1;
             state.readers += u32::from(mode.read);
             if let Some(generation) = pin {
                 state.pin.confirmed(generation);
             }
-            (state.failures.seen_by_new_handle(), state.replay_losses)
+            state.losses.seen_by_new_handle()
         };
         let open = Arc::new(OpenFile {
             handle,
@@ -274,8 +265,7 @@ impl Files {
             mode,
             opener: OnceLock::new(),
             ahead: Arc::default(),
-            seen: AtomicU64::new(seen),
-            replay_losses_seen: AtomicU64::new(replay_losses),
+            seen: Mutex::new(seen),
             is_lost: AtomicBool::new(false),
             reads: Default::default(),
             _snapshot: snapshot,
@@ -287,7 +277,7 @@ impl Files {
     /// Closes a handle. Returns the file if this was its last handle.
     pub(crate) fn close(&self, handle: Handle, now: Duration) -> Option<Arc<File>> {
         let open = self.handles.write().remove(&handle.0)?;
-        let mut state = open.file.state.lock();
+        let mut state = open.file.change();
         state.handles -= 1;
         state.readers -= u32::from(open.mode.read);
         state.used = now;
@@ -296,18 +286,13 @@ impl Files {
     }
 
     pub(crate) fn refers(&self, ino: Ino) {
-        let file = self.get(ino);
-        let mut state = file.state.lock();
-        state.is_referred = true;
-        self.journal.record_file(ino, &state);
+        self.get(ino).change().is_referred = true;
     }
 
     /// Records that the kernel no longer refers to a file.
     pub(crate) fn not_referred(&self, file: &File) {
-        let mut state = file.state.lock();
-        if std::mem::take(&mut state.is_referred) {
-            self.journal.record_file(file.ino, &state);
-        }
+        let mut state = file.change();
+        state.is_referred = false;
         self.unpin_if_unused(file.ino, &mut state);
     }
 
@@ -348,12 +333,12 @@ impl Files {
 
     /// Returns the time at which the oldest uncommitted byte was written.
     pub(crate) fn oldest_unsaved(&self) -> Option<Duration> {
-        self.all().iter().filter_map(|file| file.state.lock().oldest_unsaved()).min()
+        self.all().iter().filter_map(|file| file.state().oldest_unsaved()).min()
     }
 
     /// Returns the pin of an open file. Creates one if the file was opened under a shared lease.
     fn pin_of(&self, file: &File) -> Option<(Ino, u64)> {
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if state.is_used() && state.pin.latest().is_none() {
             state.pin.reported(self.generation());
         }
@@ -365,7 +350,7 @@ impl Files {
     pub(crate) fn forget_removed(&self, file: Arc<File>) {
         let (mut table, ino) = (self.table.lock(), file.ino);
         drop(file);
-        if table.get(&ino).is_some_and(|file| !is_needed(file, &file.state.lock())) {
+        if table.get(&ino).is_some_and(|file| !is_needed(file, &file.state())) {
             table.remove(&ino);
             self.journal.remove::<FileRow>(ino);
         }
@@ -385,13 +370,13 @@ impl Files {
     /// so a read fetches them again.
     fn trim_maps(&self) {
         self.extents_loaded.store(0, Ordering::Relaxed);
-        let counted = |file: Arc<File>| (file.state.lock().map.extent_count(), Arc::clone(&file));
+        let counted = |file: Arc<File>| (file.state().map.extent_count(), Arc::clone(&file));
         let mut maps = Vec::from_iter(self.all().into_iter().map(counted));
         let mut total: usize = maps.iter().map(|(count, _)| count).sum();
         maps.sort_unstable_by_key(|(count, file)| (*count, file.ino));
         while let Some((count, file)) = maps.pop_if(|_| total > self.extents_max / 4 * 3) {
             sometimes!("an extent map is evicted");
-            file.state.lock().map.forget();
+            file.change().map.forget();
             total -= count;
         }
     }
@@ -449,11 +434,11 @@ fn is_needed(file: &Arc<File>, state: &FileState) -> bool {
 /// Returns the time at which a file was last needed, if it has been idle long enough to be
 /// forgotten.
 fn idle_since(file: &Arc<File>, now: Duration) -> Option<Duration> {
-    let mut state = file.state.lock();
+    let mut state = file.change();
     if is_needed(file, &state) {
         state.used = now;
     }
-    let after = if state.failures.unreported().is_some() { LOSS_TIMEOUT } else { IDLE_TIMEOUT };
+    let after = if state.losses.unreported().is_some() { LOSS_TIMEOUT } else { IDLE_TIMEOUT };
     (now >= state.used + after).then_some(state.used)
 }
 
@@ -498,7 +483,7 @@ mod tests {
         assert!(files.find(leased).is_some() && files.find(open).is_some());
         assert!(files.find(other).is_none());
         for ino in 10..10 + MAPS_MAX as u64 {
-            files.get(Ino(ino)).state.lock().used = at(8);
+            files.get(Ino(ino)).change().used = at(8);
         }
         files.forget_idle(at(18), |_| true);
         assert!(files.find(leased).is_none(), "of too many the longest unused goes");
@@ -517,9 +502,9 @@ mod tests {
                 let piece = StripePiece { ino: Ino(ino), file_offset, stripe_offset: 0, length: 1 };
                 map.commit(&piece, &stripe);
             }
-            files.get(Ino(ino)).state.lock().map = map;
+            files.get(Ino(ino)).change().map = map;
         }
-        let known = || [1, 2, 3].map(|ino| files.get(Ino(ino)).state.lock().map.knows(&(0..1)));
+        let known = || [1, 2, 3].map(|ino| files.get(Ino(ino)).state().map.knows(&(0..1)));
         files.make_room_for(25);
         assert_eq!(known(), [true; 3], "the maps are not counted for each load");
         files.make_room_for(1);

@@ -1,25 +1,16 @@
-//! The journal's rows for files and handles.
+//! The journal's rows for handles, and the return of files and handles from it.
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use bincode::{Decode, Encode};
 
 use super::{CREATION, Files, OpenFile};
-use crate::file::FileState;
-use crate::file::failures::Failures;
+use crate::file::change::FileRow;
+use crate::losses::file::{FileLosses, Seen};
 use crate::fs::args::{Handle, OpenMode};
-use crate::journal::{Journal, Rows, tables};
+use crate::journal::{Journal, tables};
 use crate::snapshot_dir::SnapshotDirs;
 use okapifs_protocol::types::Ino;
-
-/// The fields of a [`FileState`] that cannot be fetched from the monitors.
-#[derive(Debug, Default, Encode, Decode)]
-pub(super) struct FileRow {
-    pub(super) is_referred: bool,
-    pub(super) gone: bool,
-    pub(super) failures: Failures,
-    pub(super) replay_losses: u64,
-}
 
 #[derive(Debug, Encode, Decode)]
 pub(super) struct HandleRow {
@@ -30,34 +21,11 @@ pub(super) struct HandleRow {
     pub(super) is_lost: bool,
 }
 
-tables! {
-    Files: Ino => FileRow,
-    Handles: u64 => HandleRow,
-}
-
-impl Rows {
-    /// Records that a removal has superseded a file's unsaved data.
-    pub(crate) fn mark_gone(&mut self, ino: Ino) {
-        self.put(ino, &FileRow { gone: true, ..self.get(ino).unwrap_or_default() });
-    }
-}
+tables!(Handles: u64 => HandleRow);
 
 impl Journal {
     pub(crate) fn is_gone(&self, ino: Ino) -> bool {
         self.get::<FileRow>(ino).is_some_and(|row| row.gone)
-    }
-
-    /// Call this with the state locked, after changing one of the fields of a [`FileRow`].
-    pub(crate) fn record_file(&self, ino: Ino, state: &FileState) {
-        let FileState { is_referred, gone, replay_losses, ref failures, .. } = *state;
-        if is_referred || gone || failures.count() > 0 {
-            self.put(
-                ino,
-                &FileRow { is_referred, gone, failures: failures.clone(), replay_losses },
-            );
-        } else {
-            self.remove::<FileRow>(ino);
-        }
     }
 
     /// Records a handle of a file that has had no failures.
@@ -70,10 +38,10 @@ impl Journal {
 
     /// Records the failures that a handle has seen, unless it has been released.
     pub(crate) fn record_handle(&self, open: &OpenFile) {
+        let Seen { failures, gaps } = *open.seen.lock();
         self.update(|rows| {
             rows.change(open.handle.0, |row: &mut HandleRow| {
-                row.seen = open.seen.load(Relaxed);
-                row.replay_losses_seen = open.replay_losses_seen.load(Relaxed);
+                (row.seen, row.replay_losses_seen) = (failures, gaps);
                 row.is_lost = open.is_lost.load(Relaxed);
             });
         });
@@ -90,19 +58,18 @@ impl Files {
         self.next_generation.store(pins_from + CREATION + 1, Relaxed);
         for (ino, row) in self.journal.all::<FileRow>() {
             let file = self.get(ino);
-            let mut state = file.state.lock();
+            let mut state = file.change();
             (state.is_referred, state.gone) = (row.is_referred, row.gone);
-            (state.failures, state.replay_losses) = (row.failures, row.replay_losses);
+            state.losses = FileLosses::inherited(row.failures, row.replay_losses);
         }
         for (number, row) in self.journal.all::<HandleRow>() {
             let file = self.get(row.ino);
             let open = self.open_as(Handle(number), &file, row.mode, None, past.hold(row.ino));
-            open.seen.store(row.seen, Relaxed);
-            open.replay_losses_seen.store(row.replay_losses_seen, Relaxed);
+            *open.seen.lock() = Seen { failures: row.seen, gaps: row.replay_losses_seen };
             open.is_lost.store(row.is_lost, Relaxed);
             if row.mode.read {
                 // The kernel's pages are then dropped before the session is attached.
-                file.state.lock().lease.obtained();
+                file.change().lease.obtained();
             }
         }
     }

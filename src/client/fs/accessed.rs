@@ -94,7 +94,7 @@ impl Accesses {
     /// Returns the access time to report, if any. While one is pending, further reads need no
     /// report unless the file has changed since.
     fn due(&self, file: &File) -> Option<Timestamp> {
-        let mut state = file.state.lock();
+        let mut state = file.change();
         let now = self.session.now();
         let (written, base) = (state.mtime(), state.base_as_set());
         let changed = written.or(base.as_ref().map(|base| base.mtime));
@@ -122,12 +122,10 @@ impl Accesses {
 impl File {
     /// Records that the monitors have accepted or refused the access time.
     fn accessed(&self, atime: Option<Timestamp>) {
-        let mut state = self.state.lock();
+        let mut state = self.change();
         state.accessed = None;
         if let (Some(base), Some(atime)) = (&mut state.base, atime) {
             base.atime = base.atime.max(atime);
         }
-        drop(state);
-        self.changed.notify_waiters();
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::TryFutureExt;
 
+use crate::session::change_error::ChangeError;
 use super::prepare::{Preparation, prepare};
 use super::{Fs, Seen, SetAttr};
 use crate::file::grant::Grant;
@@ -16,7 +17,7 @@ use crate::grants::Use;
 use crate::journal::requests::Step;
 use crate::journal::{JournaledMap, Row};
 use crate::mutex::Mutex;
-use crate::session::losses::{Effect, Name};
+use crate::losses::{Effect, Name};
 use crate::session::unpack;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
 use okapifs_protocol::wire::mutations::{AttrChanges, Op, Reply};
@@ -175,7 +176,7 @@ impl Fs {
                 if let Some(held) = self.granted_attr(file).await {
                     return Ok(held);
                 }
-                let state = file.state.lock();
+                let state = file.state();
                 (dv, accessed) = (state.map.dv(), state.accessed);
             }
             let session = self.session.id();
@@ -218,7 +219,7 @@ impl Fs {
         self.session.change(Effect::Adds(names), attempt).await
     }
 
-    async fn change_inode_in(&self, session: SessionId, ino: Ino, op: &Op) -> Result<Attr, Errno> {
+    async fn change_inode_in(&self, session: SessionId, ino: Ino, op: &Op) -> Result<Attr, ChangeError> {
         if let Some(attr) = self.changed_earlier(Step::Inode).await {
             return Ok(attr);
         }
@@ -246,7 +247,7 @@ impl Fs {
     /// Stores the updated inode from the monitors' reply to a change in `session`.
     pub fn told(&self, session: SessionId, attr: &Attr, changed: Changed) {
         if let Some(file) = self.files.find(attr.ino) {
-            let (mut state, mut attr) = (file.state.lock(), attr.clone());
+            let (mut state, mut attr) = (file.change(), attr.clone());
             if self.session.id() != session {
                 return;
             }
@@ -294,21 +295,21 @@ impl Fs {
     /// setgid bit or capabilities.
     pub fn has_no_privileges(&self, ino: Ino) -> bool {
         self.files.find(ino).is_some_and(|file| {
-            let state = file.state.lock();
+            let state = file.state();
             state.may_use() && state.privileges() == Privileges::None && self.session.is_working()
         })
     }
 
     /// Records that the caller has begun to check a file for such privileges.
     pub fn looks_for_privileges(&self, ino: Ino) {
-        self.files.get(ino).state.lock().set_privileges(Privileges::Looking);
+        self.files.get(ino).change().set_privileges(Privileges::Looking);
     }
 
     /// Records that the check found no privileges. Has no effect if the file may have gained some
     /// meanwhile.
     pub fn found_no_privileges(&self, ino: Ino) {
         let Some(file) = self.files.find(ino) else { return };
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if state.privileges() == Privileges::Looking {
             state.set_privileges(Privileges::None);
         }
@@ -333,7 +334,7 @@ impl Fs {
         session: SessionId,
         ino: Ino,
         changes: AttrChanges,
-    ) -> Result<Attr, Errno> {
+    ) -> Result<Attr, ChangeError> {
         let op = Op::SetAttr { ino, changes };
         let Some(file) = self.files.find(ino).or_else(|| first.map(|_| self.files.get(ino))) else {
             return self.change_inode_in(session, ino, &op).await;
@@ -345,7 +346,7 @@ impl Fs {
             }
             if changes.uid.or(changes.gid).is_some() {
                 match self.change_inode_in(session, ino, &Op::SetOwner { ino, changes }).await {
-                    Err(Errno::Busy) => {
+                    Err(ChangeError::Failed(Errno::Busy)) => {
                         sometimes!("a chown meets a file with privileges");
                     }
                     changed => return changed,
@@ -364,7 +365,7 @@ impl Fs {
         // Wait for commits in flight and for replays, because they carry the mtimes of earlier
         // writes.
         let _order = file.order.lock().await;
-        file.when(|state| {
+        file.change_when(|state| {
             (!state.is_committing() && state.grant.is_settled()).then(|| state.forget_write_times())
         })
         .await;
@@ -377,12 +378,12 @@ impl Fs {
         first: Preparation<'_>,
         session: SessionId,
         file: &Arc<File>,
-        change: impl Future<Output = Result<Attr, Errno>>,
-    ) -> Result<Attr, Errno> {
+        change: impl Future<Output = Result<Attr, ChangeError>>,
+    ) -> Result<Attr, ChangeError> {
         let held = self.grants.hold(session, file).await?;
-        let attr = prepare(first).and_then(|()| change).await;
+        let attr = prepare(first).err_into().and_then(|()| change).await;
         drop(held);
-        let state = file.state.lock();
+        let state = file.state();
         if state.handles == 0 && state.may_release() {
             // No close will release the grant.
             self.flusher.release_later(file);

@@ -4,6 +4,7 @@
 //! [`dirty_attrs`](crate::file::dirty_attrs) and
 //! [`deferred_ops`](crate::deferred_ops) explain why and when.
 
+use crate::session::change_error::ChangeError;
 use super::Fs;
 use crate::file::dirty_attrs::merged;
 use crate::file::grant::Grant;
@@ -57,9 +58,9 @@ impl Fs {
             return self.set_deferred(ino, changes).map(|(_, attr)| attr);
         };
         // The kernel blocks writes to a file while its attributes are being set.
-        let is_at_rest = is_at_rest(&file.state.lock());
+        let is_at_rest = is_at_rest(&file.state());
         if is_at_rest && let Some((set, attr)) = self.set_deferred(ino, changes) {
-            file.state.lock().base.iter_mut().for_each(|base| set.apply_to(base));
+            file.change().base.iter_mut().for_each(|base| set.apply_to(base));
             return Some(attr);
         }
         self.set_with_commit(&file, changes)
@@ -70,7 +71,7 @@ impl Fs {
         // Two owners in the cluster can look the same through a mapping.
         let is_exact = changes.uid.or(changes.gid).is_none()
             || self.session.id_map().policy().id_map.is_empty();
-        let mut state = file.state.lock();
+        let mut state = file.change();
         let term = self.session.grant_term()?;
         let base = &state.base_as_set()?;
         let mut after = base.clone();
@@ -103,7 +104,7 @@ impl Fs {
     /// Waits until the monitors have the attributes that were [set locally](Self::set_locally), and
     /// no copy of them is in flight that could overtake the caller's next change.
     pub(super) async fn save_dirty_attrs(&self, file: &File) -> Result<(), Errno> {
-        if !file.state.lock().grant.has_dirty_attrs() {
+        if !file.state().grant.has_dirty_attrs() {
             return Ok(());
         }
         loop {
@@ -113,12 +114,12 @@ impl Fs {
                 is_ready.then(|| (state.session, state.dirty_attrs()))
             });
             let (session, Some(set)) = next.await else { return Ok(()) };
-            let _changing = file.change();
+            let _changing = file.begin_command();
             let saved = self.session.mutate(session, Op::SetHeld(vec![set])).await;
             // If the session has ended, the attributes are replayed with the content.
             if self.session.id() == session {
-                saved?;
-                let mut state = file.state.lock();
+                saved.map_err(ChangeError::errno)?;
+                let mut state = file.change();
                 state.attrs_saved(&set);
                 self.session.journal.attrs_saved(file.ino);
             }

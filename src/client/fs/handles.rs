@@ -8,9 +8,10 @@ use bytes::Bytes;
 use super::{Fs, Handle, OpenMode};
 use crate::deferred_ops::delegations::DeferredOps;
 use crate::file::grant::Grant;
-use crate::file::{File, FileState};
+use crate::file::File;
 use crate::files::{OpenFile, Reading};
-use crate::session::losses::LossTracker;
+use crate::losses::Call;
+use crate::losses::file::{FileCall, Seen};
 use crate::session::unpack;
 use okapifs_protocol::types::{Attr, Errno, Ino};
 use okapifs_protocol::wire::queries::{Answer, Query};
@@ -35,7 +36,7 @@ impl Fs {
         // Under a shared lease no pin is needed, because the monitors recall the lease before they
         // remove the last name. They do not recall it from the mount that removes the file.
         let has_name = || self.session.cached_attr(ino).is_some_and(|attr| attr.nlink > 0);
-        if !file.state.lock().pin.is_confirmed()
+        if !file.state().pin.is_confirmed()
             && (!has_name() || self.files.may_be_unlinking(ino))
             && let Err(errno) = self.pin(&file).await
         {
@@ -55,10 +56,10 @@ impl Fs {
     pub async fn begin_caching(&self, handle: Handle, offset: u64, size: u32) {
         let Ok(open) = self.files.handle(handle) else { return };
         let range = offset..offset.saturating_add(u64::from(size));
-        if open.file.state.lock().lease.begin_caching(&range).is_none() {
-            // Wake the invalidation, which must not wait for the pages that this read has locked.
-            open.file.changed.notify_waiters();
-            open.file.when(|state| state.lease.begin_caching(&range)).await;
+        // This attempt wakes the invalidation even if it fails, because the invalidation must not
+        // wait for the pages that this read has locked.
+        if open.file.change().lease.begin_caching(&range).is_none() {
+            open.file.change_when(|state| state.lease.begin_caching(&range)).await;
         }
     }
 
@@ -117,10 +118,10 @@ impl Fs {
     pub async fn flush(&self, handle: Handle, durable: bool) -> Result<(), Errno> {
         let open = self.files.handle(handle)?;
         // A file without a name can never be read again, so it need not be durable.
-        if durable && !open.file.state.lock().gone {
+        if durable && !open.file.state().gone {
             self.flusher.flush(&open.file).await;
             self.save_deferred_of(open.file.ino).await;
-        } else if open.file.state.lock().take_rewritten() {
+        } else if open.file.change().take_rewritten() {
             // Many programs save a file by truncating and rewriting it. The old content is already
             // gone, so flush now to keep a crash from leaving the file empty.
             self.flusher.start_flush(&open.file);
@@ -129,34 +130,29 @@ impl Fs {
             // Most readers ignore the result of `close`, so they must not use up the report.
             return Ok(());
         }
-        // Every close fails until an fsync has: a child process closes its copy and ignores the
-        // result.
-        self.report_failure(handle, &open, |_| open.seen.load(Ordering::Relaxed))
+        self.report_failure(handle, &open, |seen| FileCall::Close(seen))
     }
 
     /// The result of an fsync, or of a synchronous write. It reports each failure once.
     pub(super) fn report_synced(&self, handle: Handle, open: &OpenFile) -> Result<(), Errno> {
-        let seen = |state: &FileState| open.seen.swap(state.failures.count(), Ordering::Relaxed);
         // The program knows now, so its next write need not fail too.
-        self.report_failure(handle, open, seen).inspect_err(|_| {
+        self.report_failure(handle, open, |seen| FileCall::Fsync(seen)).inspect_err(|_| {
             open.take_missed_loss(&self.session.journal).ok();
         })
     }
 
-    /// Fails if the file has had more failures than `seen` returns, or if the handle has lost a
-    /// lock.
+    /// Fails if the call must report a loss of the file, or if the handle has lost a lock.
     fn report_failure(
         &self,
         handle: Handle,
         open: &OpenFile,
-        seen: impl FnOnce(&FileState) -> u64,
+        call: impl FnOnce(&mut Seen) -> FileCall<'_>,
     ) -> Result<(), Errno> {
-        let mut state = open.file.state.lock();
-        let seen = seen(&state);
-        let (failure, journal) = (state.failures.report(seen), &self.session.journal);
+        let mut state = open.file.change();
+        let failure = state.losses.must_fail(call(&mut open.seen.lock()));
+        let journal = &self.session.journal;
         if let Err(errno) = failure {
             journal.reports(errno);
-            journal.record_file(open.file.ino, &state);
             journal.record_handle(open);
             self.session.losses().reported(open.file.ino);
         }
@@ -171,7 +167,7 @@ impl Fs {
 
     /// Waits until all writes to the file, by any mount, are durable.
     pub async fn fsync(&self, handle: Handle) -> Result<(), Errno> {
-        if self.file_of(handle)?.0.state.lock().accessed.is_some() {
+        if self.file_of(handle)?.0.state().accessed.is_some() {
             self.accesses.hurry();
         }
         self.fdatasync(handle).await
@@ -185,7 +181,7 @@ impl Fs {
         let mut asked = self.save_dirty_attrs(&open.file).await;
         // The grant and the handle's locks may have ended without this mount knowing.
         self.session.when_reconnected().await;
-        if open.file.state.lock().grant.is_unheld() {
+        if open.file.state().grant.is_unheld() {
             // The grant's holder commits before the monitors answer this query. If the reply is
             // cached, no mount holds the grant.
             asked = self.session.query_cached(Query::Attr { ino: open.file.ino }).await.map(drop);
@@ -211,14 +207,13 @@ impl Fs {
         let Some(file) = self.files.close(handle, self.session.monotonic()) else {
             return;
         };
-        let mut state = file.state.lock();
+        let mut state = file.change();
         self.flusher.closed(&file, &mut state);
         if state.may_release() {
             self.flusher.release_later(&file);
         }
-        file.changed.notify_waiters();
-        if let Some(failure) = state.failures.unreported() {
-            log::error!("inode {}: closed although writes were lost: {}", file.ino, failure.errno);
+        if let Some(errno) = state.losses.unreported() {
+            log::error!("inode {}: closed although writes were lost: {errno}", file.ino);
         }
     }
 
@@ -255,14 +250,13 @@ impl Fs {
         self.session.past.forget(ino);
         let Some(file) = self.files.find(ino) else { return };
         self.files.not_referred(&file);
-        let mut state = file.state.lock();
+        let mut state = file.change();
         let was_dirty = !state.is_clean();
         self.flusher.discard_if_gone(&file, &mut state);
         if was_dirty && state.may_release() {
             self.flusher.release_later(&file);
         }
         drop(state);
-        file.changed.notify_waiters();
         if was_removed {
             self.files.forget_removed(file);
         }
@@ -271,7 +265,7 @@ impl Fs {
     /// Waits until everything that this mount has buffered is durable.
     pub async fn sync_all(&self) -> Result<(), Errno> {
         drop(self.session.requests.wait_for_turn().await);
-        let failures = |file: &Arc<File>| file.state.lock().failures.count();
+        let failures = |file: &Arc<File>| file.state().losses.count();
         let files = self.files.all();
         let before: Vec<u64> = files.iter().map(failures).collect();
         let losses = self.session.losses().count();
@@ -286,7 +280,7 @@ impl Fs {
     async fn save_all_deferred(&self, losses: u64) -> Result<(), Errno> {
         self.session.deferred.save(DeferredOps::last).await;
         self.session.when(|contact| !contact.is_reconnecting()).await;
-        if self.session.losses().count() > losses { Err(Errno::Io) } else { Ok(()) }
+        if self.session.losses().has_lost_since(losses) { Err(Errno::Io) } else { Ok(()) }
     }
 
     /// [`Self::sync_all`], which also fails once if a replay has lost a name in that directory, or
@@ -304,7 +298,7 @@ impl Fs {
         if self.session.is_revoked() {
             return Err(Errno::Io);
         }
-        let reported = self.session.report_loss(|losses| losses.take_for_directory(dir));
+        let reported = self.session.report_loss(Call::SyncOfDirectory(dir));
         reported.and(self.session.journal.earlier_failure()).and(synced)
     }
 
@@ -318,7 +312,7 @@ impl Fs {
         if !awaits_answer() {
             return Err(Errno::Interrupted);
         }
-        let reported = self.collect_failures().and(self.session.report_loss(LossTracker::take_all));
+        let reported = self.collect_failures().and(self.session.report_loss(Call::SyncOfMount));
         reported.and(self.session.journal.earlier_failure()).and(synced)
     }
 
@@ -326,10 +320,9 @@ impl Fs {
     fn collect_failures(&self) -> Result<(), Errno> {
         let (journal, mut outcome) = (&self.session.journal, Ok(()));
         for file in self.files.all() {
-            let mut state = file.state.lock();
-            if state.failures.collect() {
-                outcome = Err(journal.reports(Errno::Io));
-                journal.record_file(file.ino, &state);
+            let mut state = file.change();
+            if let Err(errno) = state.losses.must_fail(FileCall::SyncOfMount) {
+                outcome = Err(journal.reports(errno));
             }
         }
         outcome
@@ -338,18 +331,18 @@ impl Fs {
     /// Commits a file's dirty data. A failure is reported here, and again through the file's
     /// handles.
     pub(super) async fn flush_or_fail(&self, file: &Arc<File>) -> Result<(), Errno> {
-        let before = file.state.lock().failures.count();
+        let before = file.state().losses.count();
         self.flusher.flush(file).await;
-        file.state.lock().failures.since(before)
+        file.state().losses.since(before)
     }
 
     /// Makes the monitors keep the file even if its last name is removed. The reply includes the
     /// start of its map.
     pub(super) async fn pin(&self, file: &Arc<File>) -> Result<(), Errno> {
         let generation = self.files.generation();
-        file.state.lock().pin.requested = Some(generation);
+        file.change().pin.requested = Some(generation);
         let answer = self.session.query(Query::Open { ino: file.ino, generation }).await;
-        let mut state = file.state.lock();
+        let mut state = file.change();
         // Leave it set if another open has sent its own request meanwhile.
         state.pin.requested.take_if(|asked| *asked == generation);
         let told = unpack!(Answer::Map, answer)?;

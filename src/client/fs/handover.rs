@@ -102,7 +102,7 @@ impl Fs {
             let synced = fs.sync_all().await;
             let mut files = fs.files.all();
             // An overlay can keep millions of clean files in the table, and each future is large.
-            files.retain(|file| file.state.lock().grant.has_dirty_attrs());
+            files.retain(|file| file.state().grant.has_dirty_attrs());
             let saved = join_all(files.iter().map(|file| fs.save_dirty_attrs(file))).await;
             fs.accesses.tell().await;
             fs.locks.return_delegations().await;
@@ -158,7 +158,7 @@ impl Fs {
     fn try_freeze(&self) -> Option<(Frozen<'_>, Dump)> {
         let frozen =
             self.session.freeze().filter(|_| self.session.deferred.lock().unsaved() == 0)?;
-        let are_saved = self.files.all().iter().all(|file| is_saved(&file.state.lock()));
+        let are_saved = self.files.all().iter().all(|file| is_saved(&file.state()));
         (are_saved && self.locks.are_at_rest())
             .then(|| (Frozen(frozen, self.journal()), self.journal().dump()))
     }
@@ -200,7 +200,7 @@ impl Fs {
     }
 
     pub fn handles_of(&self, ino: Ino) -> Vec<Handle> {
-        let is_open = self.files.find(ino).is_some_and(|file| file.state.lock().handles > 0);
+        let is_open = self.files.find(ino).is_some_and(|file| file.state().handles > 0);
         let all = if is_open { self.files.all_open() } else { Vec::new() };
         all.iter().filter(|open| open.file.ino == ino).map(|open| open.handle).collect()
     }
@@ -209,7 +209,7 @@ impl Fs {
     /// back.
     pub fn fail_mappings(&self) {
         for open in self.files.all_open().iter().filter(|open| open.mode.read && open.mode.write) {
-            self.flusher.fail(open.file.ino, &mut open.file.state.lock(), Errno::Io);
+            self.flusher.fail(open.file.ino, &mut open.file.change(), Errno::Io);
         }
     }
 

@@ -25,7 +25,7 @@ pub struct LockedPage {
 
 impl Drop for LockedPage {
     fn drop(&mut self) {
-        self.file.state.lock().lease.end_write(&self.page);
+        self.file.change().lease.end_write(&self.page);
     }
 }
 
@@ -51,8 +51,7 @@ impl Fs {
     /// Returns a guard for a write that may keep this page locked in the kernel until its reply.
     pub fn lock_page(&self, ino: Ino, page: Range<u64>) -> LockedPage {
         let file = self.files.get(ino);
-        file.state.lock().lease.begin_write(page.clone());
-        file.changed.notify_waiters();
+        file.change().lease.begin_write(page.clone());
         LockedPage { file, page }
     }
 
@@ -67,7 +66,7 @@ impl Fs {
     ) -> T {
         let file = self.files.get(ino);
         let (had_grant, answered) =
-            (file.state.lock().may_use(), file.reads[1].load(Ordering::SeqCst));
+            (file.state().may_use(), file.reads[1].load(Ordering::SeqCst));
         let written = write.await;
         if !had_grant && file.reads[0].load(Ordering::SeqCst) > answered {
             self.session.leases.drop_later(ino, vec![pages]);
@@ -85,7 +84,7 @@ impl Fs {
 
     /// Returns a counter that rises when this mount learns that another has changed an open file.
     pub fn foreign_changes(&self, ino: Ino) -> u64 {
-        self.files.find(ino).map_or(0, |file| file.state.lock().map.foreign_changes())
+        self.files.find(ino).map_or(0, |file| file.state().map.foreign_changes())
     }
 
     /// Returns how often a recall has stopped waiting for the kernel to drop pages.
@@ -142,7 +141,7 @@ impl Fs {
     pub fn settled_version(&self, ino: Ino, mode: OpenMode) -> Option<DataVersion> {
         let mut attr = self.session.cached_attr(ino)?;
         if let Some(file) = self.files.find(ino) {
-            let state = file.state.lock();
+            let state = file.state();
             if !matches!(state.grant, Grant::None) {
                 return None;
             }

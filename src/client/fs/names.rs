@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use crate::session::change_error::ChangeError;
 use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
 use crate::file::File;
 use crate::files::{CREATION, Unlinking};
 use crate::journal::requests::{self, Step};
 use crate::locks::wal::Database;
 use crate::rider::Rider;
-use crate::session::losses::{Effect, Name};
+use crate::losses::{Effect, Name};
 use crate::session::{unpack, wrong_reply};
 use okapifs_protocol::types::limits::NAME_MAX;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId};
@@ -17,7 +18,6 @@ use okapifs_protocol::wire::mutations::{
     Create, Op, Removed, Rename, RenameMode, Reply, TmpFile, Whiteout,
 };
 use okapifs_protocol::wire::queries::{Answer, DirEntry, Query};
-use okapifs_runtime::sometimes;
 
 impl Fs {
     /// Looks up a name in a directory.
@@ -121,14 +121,8 @@ impl Fs {
         let attempt = |session| self.create_open(session, &op, open);
         let (attr, handle) = self.session.change(Effect::Adds(&[]), attempt).await?;
         // Dirty data need not be written after the close, unless the file has a name by then.
-        self.set_gone(&self.file_of(handle)?.0, true);
+        self.file_of(handle)?.0.change().gone = true;
         Ok((attr, handle))
-    }
-
-    fn set_gone(&self, file: &File, gone: bool) {
-        let mut state = file.state.lock();
-        state.gone = gone;
-        self.session.journal.record_file(file.ino, &state);
     }
 
     async fn create_open(
@@ -136,7 +130,7 @@ impl Fs {
         session: SessionId,
         op: &impl Fn(Ino) -> Op,
         open: OpenMode,
-    ) -> Result<(Attr, Handle), Errno> {
+    ) -> Result<(Attr, Handle), ChangeError> {
         if let Some(earlier) = self.files.opened_earlier() {
             match self.changed_earlier(Step::Name).await {
                 Some(attr) => return Ok((attr, earlier.handle)),
@@ -147,15 +141,15 @@ impl Fs {
         if journal.receipt(Step::Name).is_some() {
             // The file was created, and its handle was closed because the request was about to
             // fail.
-            return Err(Errno::Io);
+            return Err(Errno::Io.into());
         }
         let ino = self.session.next_inode().await?;
         let file = self.files.get(ino);
         // The next process must pin the file, even if this one never learns that it was created.
         early.inspect(|handle| journal.add_handle(*handle, ino, open));
-        file.state.lock().pin.requested = Some(CREATION);
+        file.change().pin.requested = Some(CREATION);
         let created = self.new_inode(session, op(ino)).await;
-        file.state.lock().pin.requested = None;
+        file.change().pin.requested = None;
         let attr =
             created.inspect_err(|_| early.into_iter().for_each(|it| journal.remove_handle(it)))?;
         let handle = self.files.open(&file, open, Some(CREATION), None);
@@ -168,8 +162,11 @@ impl Fs {
             self.release(handle).await;
             // A file without a name has left no trace and can be created again. A named one was
             // there for other mounts to see.
-            let was_seen = errno == Errno::Stale && attr.nlink > 0;
-            return Err(if was_seen { Errno::Io } else { errno });
+            return Err(match errno {
+                Errno::Stale if attr.nlink == 0 => ChangeError::TryAgain,
+                Errno::Stale => Errno::Io.into(),
+                errno => errno.into(),
+            });
         }
         Ok((self.attr_after_change(attr, session).await, handle))
     }
@@ -181,7 +178,7 @@ impl Fs {
         if let Some(file) = self.files.find(ino) {
             // The file may have no name yet. Keep its data even if it is closed before the reply
             // arrives.
-            self.set_gone(&file, false);
+            file.change().gone = false;
         }
         let op = Op::Link { ino, parent, name: name.to_vec() };
         self.change_inode(ino, &[(parent, name)], &op).await
@@ -258,7 +255,7 @@ impl Fs {
         session: SessionId,
         [(parent, name), (new_parent, new_name)]: [Name<'_>; 2],
         mode: RenameMode,
-    ) -> Result<Vec<Ino>, Errno> {
+    ) -> Result<Vec<Ino>, ChangeError> {
         if self.session.journal.receipt(Step::Name).is_some() {
             return Ok(Vec::new());
         }
@@ -279,7 +276,7 @@ impl Fs {
         }
     }
 
-    async fn send_rename(&self, session: SessionId, rename: Rename) -> Result<Vec<Ino>, Errno> {
+    async fn send_rename(&self, session: SessionId, rename: Rename) -> Result<Vec<Ino>, ChangeError> {
         let _losing = match rename.mode.replaces() {
             true => self.keep_what_is_open(rename.new_parent, &rename.new_name).await?,
             false => None,
@@ -288,8 +285,8 @@ impl Fs {
     }
 
     /// Applies the reply to a rename, and returns the inodes that it has moved.
-    fn renamed(&self, session: SessionId, reply: Reply) -> Result<Vec<Ino>, Errno> {
-        let Reply::Renamed { moved, replaced } = reply else { return Err(wrong_reply()) };
+    fn renamed(&self, session: SessionId, reply: Reply) -> Result<Vec<Ino>, ChangeError> {
+        let Reply::Renamed { moved, replaced } = reply else { return Err(wrong_reply().into()) };
         moved.iter().for_each(|attr| self.told(session, attr, Changed::Names));
         if let Some(removed) = replaced {
             self.unlinked(session, removed);
@@ -357,7 +354,7 @@ impl Fs {
         found
     }
 
-    async fn new_inode(&self, session: SessionId, op: Op) -> Result<Attr, Errno> {
+    async fn new_inode(&self, session: SessionId, op: Op) -> Result<Attr, ChangeError> {
         if let Op::Create(create) = &op
             && let Some(attr) = self.make_deferred(create, session).await?
         {
@@ -367,7 +364,7 @@ impl Fs {
             Reply::Inode(attr) | Reply::HeldDirectory(attr) | Reply::HeldUnderQuota(attr) => {
                 Ok(attr)
             }
-            _ => Err(wrong_reply()),
+            _ => Err(wrong_reply().into()),
         }
     }
 
@@ -383,19 +380,16 @@ impl Fs {
         let Some(file) = self.files.find(ino) else {
             return;
         };
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if is_gone {
             state.gone = true;
             if !state.is_used() {
                 self.flusher.discard(&file, &mut state);
                 state.grant.revoked();
-                state.failures.last = None;
+                state.losses.discard();
                 self.session.losses().discarded(ino);
             }
-            self.session.journal.record_file(ino, &state);
         }
-        drop(state);
-        file.changed.notify_waiters();
     }
 
     /// Returns the file for which this is the last name, unless a local program is known to use the
@@ -403,7 +397,7 @@ impl Fs {
     pub async fn loses_last_name(&self, parent: Ino, name: &[u8]) -> Option<Ino> {
         let lookup = Query::Lookup { parent, name: name.to_vec() };
         let Ok(Answer::Attr(attr)) = self.session.query_cached(lookup).await else { return None };
-        let is_used = || self.files.find(attr.ino).is_some_and(|file| file.state.lock().is_used());
+        let is_used = || self.files.find(attr.ino).is_some_and(|file| file.state().is_used());
         let is_last = attr.kind == FileKind::Regular && attr.nlink == 1;
         (is_last && !is_used()).then_some(attr.ino)
     }
@@ -434,7 +428,7 @@ impl Fs {
             ino = found(self.session.query(lookup).await);
         }
         if let Some(file) = ino.and_then(|ino| self.files.find(ino))
-            && file.state.lock().is_open_unpinned()
+            && file.state().is_open_unpinned()
         {
             self.pin_unless_removed(&file).await?;
         }
@@ -463,30 +457,25 @@ impl Fs {
         rename: Rename,
         source: &Attr,
         file: &Arc<File>,
-    ) -> Result<Vec<Ino>, Errno> {
-        let before = file.state.lock().failures.count();
+    ) -> Result<Vec<Ino>, ChangeError> {
+        let before = file.state().losses.count();
         let mut chained = None;
         if !rename.parent.is_past() && !rename.new_parent.is_past() {
             let losing = self.keep_what_is_open(rename.new_parent, &rename.new_name).await?;
             let (ops, losses) = (vec![Op::Rename(rename.clone())], self.session.losses().count());
             let (rider, pending) = Rider::new(ops, session, losses);
-            file.state.lock().rider = Some(Box::new(rider));
+            file.change().rider = Some(Box::new(rider));
             chained = Some((pending, losing));
         }
         self.flusher.flush(file).await;
         if let Some((pending, _losing)) = chained {
-            file.state.lock().rider = None;
+            file.change().rider = None;
             if let Some(mut replies) = pending.replies().await {
                 return self.renamed(session, replies.remove(0)?);
             }
         }
-        file.state.lock().failures.since(before)?;
-        // Also fail for an earlier loss that the writer has not been told about.
-        let unreported = file.state.lock().failures.unreported();
-        match unreported {
-            Some(failure) if source.dv <= failure.dv => Err(failure.errno),
-            _ => self.send_rename(session, rename).await,
-        }
+        file.state().losses.may_replace(before, source.dv)?;
+        self.send_rename(session, rename).await
     }
 }
 

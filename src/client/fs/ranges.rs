@@ -13,7 +13,7 @@ use crate::content::{BLOCK64, block_start};
 use crate::file::{File, FileState};
 use crate::journal::requests::{Receipt, Step, without_receipts};
 use crate::session::change_error::ChangeError;
-use crate::session::losses::Effect;
+use crate::losses::Effect;
 use crate::session::unpack;
 use okapifs_protocol::types::limits::FILE_BYTES_MAX;
 use okapifs_protocol::types::{Attr, Errno, Ino, SessionId, Timestamp, VolumeId};
@@ -65,7 +65,7 @@ impl Fs {
         handle: Handle,
         range: Range<u64>,
         what: Allocate,
-    ) -> Result<(), Errno> {
+    ) -> Result<(), ChangeError> {
         let (file, _) = &self.file_of(handle)?;
         let is_done = |step| self.session.journal.receipt(step).is_some();
         if is_done(Step::Size) {
@@ -79,12 +79,12 @@ impl Fs {
             self.check_room(file, &range).await?;
         }
         // If the call only appends zeros, setting the size does all the work.
-        let appends = !what.keeps_size() && range.start >= file.state.lock().granted_size()?;
+        let appends = !what.keeps_size() && range.start >= file.state().granted_size()?;
         let clears = matches!(what, Allocate::Punch | Allocate::Zero { .. }) && !appends;
         if clears && !is_done(Step::Content) {
             self.punch(session, file, range.clone()).await?;
         }
-        if !what.keeps_size() && range.end > file.state.lock().granted_size()? {
+        if !what.keeps_size() && range.end > file.state().granted_size()? {
             self.set_size(session, file, range.end, Some(self.session.now())).await?;
         }
         Ok(())
@@ -181,17 +181,17 @@ impl Fs {
         from: &Arc<File>,
         to: &Arc<File>,
         range: CloneRange,
-    ) -> Result<u64, Errno> {
+    ) -> Result<u64, ChangeError> {
         let (first, second) = if range.from <= range.to { (from, to) } else { (to, from) };
         let _first_order = first.order.lock().await;
         let is_one = range.from == range.to;
         let _second_order = if is_one { None } else { Some(second.order.lock().await) };
-        let is_unheld = from.state.lock().grant.is_unheld();
+        let is_unheld = from.state().grant.is_unheld();
         if is_unheld && !is_one {
             let Attr { dv, size, volume, .. } = self.attr(range.from).await?;
             let op = |range| Op::CloneVersion { dv, range };
             match self.copy_unheld(step, session, (volume, size), to, range, op).await {
-                Err(Errno::Busy) => {}
+                Err(ChangeError::Failed(Errno::Busy)) => {}
                 copied => return copied,
             }
         }
@@ -205,12 +205,12 @@ impl Fs {
         let _second_held =
             if is_one { None } else { Some(self.grants.hold(session, second).await?) };
         // Lock the states one at a time, because both may be the same file.
-        let volume = from.state.lock().volume();
-        if to.state.lock().volume() != volume {
-            return Err(Errno::CrossVolume);
+        let volume = from.state().volume();
+        if to.state().volume() != volume {
+            return Err(Errno::CrossVolume.into());
         }
-        let from_size = from.state.lock().granted_size()?;
-        let to_size = to.state.lock().granted_size()?;
+        let from_size = from.state().granted_size()?;
+        let to_size = to.state().granted_size()?;
         let range = clonable(range, from_size, to_size)?;
         if range.length > 0 {
             self.flush_or_fail(from).await?;
@@ -225,7 +225,7 @@ impl Fs {
         session: SessionId,
         to: &Arc<File>,
         range: CloneRange,
-    ) -> Result<u64, Errno> {
+    ) -> Result<u64, ChangeError> {
         let past = &self.session.past;
         let (attr, origin) = (past.attr(range.from), past.origin(range.from));
         let (from_size, (snapshot, from)) =
@@ -245,12 +245,12 @@ impl Fs {
         to: &Arc<File>,
         range: CloneRange,
         op: impl Fn(CloneRange) -> Op,
-    ) -> Result<u64, Errno> {
+    ) -> Result<u64, ChangeError> {
         let _held = self.grants.hold(session, to).await?;
-        if to.state.lock().volume() != from_volume {
-            return Err(Errno::CrossVolume);
+        if to.state().volume() != from_volume {
+            return Err(Errno::CrossVolume.into());
         }
-        let to_size = to.state.lock().granted_size()?;
+        let to_size = to.state().granted_size()?;
         self.share(step, session, to, clonable(range, from_size, to_size)?, op).await
     }
 
@@ -263,7 +263,7 @@ impl Fs {
         to: &Arc<File>,
         mut range: CloneRange,
         op: impl Fn(CloneRange) -> Op,
-    ) -> Result<u64, Errno> {
+    ) -> Result<u64, ChangeError> {
         if range.length == 0 {
             return Ok(0);
         }
@@ -281,7 +281,7 @@ impl Fs {
             match self.content_op(session, to, op(range), cloned).await {
                 // Too many extents for one command, so try a shorter range. The caller asks for the
                 // rest.
-                Err(Errno::TooBig) if range.length > BLOCK64 => {
+                Err(ChangeError::Failed(Errno::TooBig)) if range.length > BLOCK64 => {
                     range.length = block_start(range.length / 2).max(BLOCK64);
                 }
                 answer => return answer.map(|_| range.length),
@@ -327,8 +327,8 @@ impl Fs {
         file: &Arc<File>,
         size: u64,
         mtime: Option<Timestamp>,
-    ) -> Result<Attr, Errno> {
-        let before = file.state.lock().granted_size()?;
+    ) -> Result<Attr, ChangeError> {
+        let before = file.state().granted_size()?;
         let blocks = block_start(size)..before.next_multiple_of(BLOCK64);
         let _cutting =
             (size < before).then(|| self.begin_cut(session, file, blocks)).transpose()?;
@@ -341,7 +341,6 @@ impl Fs {
                 self.session.losses().discarded(file.ino);
             }
             self.flusher.note(file, state, weight);
-            self.session.journal.record_file(file.ino, state);
             state.emptied |= size == 0 && before > 0;
             state.map.advance(attr.dv);
             if mtime.is_some() {
@@ -359,8 +358,8 @@ impl Fs {
         session: SessionId,
         file: &Arc<File>,
         range: Range<u64>,
-    ) -> Result<(), Errno> {
-        let size = file.state.lock().granted_size()?;
+    ) -> Result<(), ChangeError> {
+        let size = file.state().granted_size()?;
         let end = range.end.min(size);
         if range.start >= end {
             // An evicted mount may have unsaved data in this range. A new data version stops that
@@ -382,7 +381,7 @@ impl Fs {
         // The withheld data may have extended the file, in which case the monitors lack the new
         // size.
         let size = {
-            let state = file.state.lock();
+            let state = file.state();
             let size = state.size();
             state.base.as_ref().is_none_or(|base| base.size < size).then_some(size)
         };
@@ -396,8 +395,8 @@ impl Fs {
 
     /// Gives a file a new data version, mtime and ctime, by punching one block beyond its end. The
     /// caller holds the file's `order` lock and grant.
-    pub(super) async fn touch(&self, session: SessionId, file: &Arc<File>) -> Result<(), Errno> {
-        let first = file.state.lock().granted_size()?.next_multiple_of(BLOCK64);
+    pub(super) async fn touch(&self, session: SessionId, file: &Arc<File>) -> Result<(), ChangeError> {
+        let first = file.state().granted_size()?.next_multiple_of(BLOCK64);
         self.settle(file).await;
         self.punch_blocks(session, file, first..first + BLOCK64).await
     }
@@ -408,7 +407,7 @@ impl Fs {
         session: SessionId,
         file: &Arc<File>,
         blocks: Range<u64>,
-    ) -> Result<(), Errno> {
+    ) -> Result<(), ChangeError> {
         let mtime = self.session.now();
         let punched = |state: &mut FileState, attr: Attr| {
             self.flusher.end_cut(file, state);
@@ -427,7 +426,7 @@ impl Fs {
 
     /// Waits until every command about the file was answered.
     async fn settle(&self, file: &Arc<File>) {
-        if !file.state.lock().frozen.is_empty() {
+        if !file.state().frozen.is_empty() {
             self.flusher.start_flush(file);
             file.when_settled().await;
         }
@@ -442,11 +441,11 @@ impl Fs {
         file: &File,
         op: Op,
         applied: impl FnOnce(&mut FileState, Attr),
-    ) -> Result<Attr, Errno> {
-        let _changing = file.change();
+    ) -> Result<Attr, ChangeError> {
+        let _changing = file.begin_command();
         let discarded = op.discarded_range();
         let reply = unpack!(Reply::Inode, self.session.mutate(session, op).await);
-        let mut state = file.state.lock();
+        let mut state = file.change();
         // A long cut can fail after its first steps.
         let attr = reply.inspect_err(|_| state.map.forget())?;
         if let Some(replay) = state.grant.replay_mut() {
@@ -469,10 +468,10 @@ impl Fs {
         session: SessionId,
         file: &'a Arc<File>,
         blocks: Range<u64>,
-    ) -> Result<Cutting<'a>, Errno> {
-        let mut state = file.state.lock();
+    ) -> Result<Cutting<'a>, ChangeError> {
+        let mut state = file.change();
         if !state.is_granted_in(session) {
-            return Err(ChangeError::SessionEnded.errno());
+            return Err(ChangeError::TryAgain);
         }
         self.flusher.begin_cut(file, &mut state, blocks.clone());
         Ok(Cutting { fs: self, file, blocks })
@@ -488,11 +487,9 @@ struct Cutting<'a> {
 
 impl Drop for Cutting<'_> {
     fn drop(&mut self) {
-        let mut state = self.file.state.lock();
+        let mut state = self.file.change();
         self.fs.flusher.end_cut(self.file, &mut state);
         self.fs.journal().drop_saved(self.file.ino, &state, [self.blocks.clone()]);
-        drop(state);
-        self.file.changed.notify_waiters();
     }
 }
 

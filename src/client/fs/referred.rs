@@ -20,7 +20,7 @@ impl Fs {
         // A change may remove a file's attributes from the cache, but its holder knows them.
         let held = || {
             let file = self.files.find(ino)?;
-            let state = file.state.lock();
+            let state = file.state();
             state.base.as_ref().filter(|_| state.grant.is_held()).map(|base| base.nlink)
         };
         ino.is_past() || cached.or_else(held).is_some_and(|links| links > 0)
@@ -46,7 +46,7 @@ impl Fs {
     pub async fn pin_for_use(&self, ino: Ino) -> bool {
         self.refers(ino);
         let file = self.files.get(ino);
-        if file.state.lock().pin.is_confirmed() {
+        if file.state().pin.is_confirmed() {
             return true;
         }
         let pinned = self.pin(&file).await;
@@ -57,7 +57,7 @@ impl Fs {
     /// The closed files that are pinned because the kernel may refer to them.
     pub fn referred(&self) -> Vec<Ino> {
         let files = self.files.all().into_iter().filter(|file| {
-            let state = file.state.lock();
+            let state = file.state();
             state.is_referred && state.handles == 0
         });
         files.map(|file| file.ino).collect()
@@ -65,7 +65,7 @@ impl Fs {
 
     /// Whether a file is among [`Self::referred`], or would be if it were closed.
     pub fn is_referred(&self, ino: Ino) -> bool {
-        self.files.find(ino).is_some_and(|file| file.state.lock().is_referred)
+        self.files.find(ino).is_some_and(|file| file.state().is_referred)
     }
 
     /// Whether this mount removed the last name of a regular file that the kernel still knows.

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use super::{Fs, Handle};
 use crate::locks::wal::{Database, WalFile};
-use crate::session::losses::Name;
+use crate::losses::Name;
 use crate::session::unpack;
 use okapifs_protocol::types::{Errno, Ino};
 use okapifs_protocol::wire::queries::{Answer, Query};

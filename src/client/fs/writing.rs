@@ -13,7 +13,7 @@ use crate::file::{File, FileState};
 use crate::files::OpenFile;
 use crate::journal::requests::{Receipt, Step, without_receipts};
 use crate::session::change_error::ChangeError;
-use crate::session::losses::Effect;
+use crate::losses::Effect;
 use crate::write::admission::{Admission, Demand, Earmark};
 use okapifs_protocol::types::level::CTIME_LEVEL;
 use okapifs_protocol::types::limits::FILE_BYTES_MAX;
@@ -67,7 +67,7 @@ impl Fs {
                 return Ok(offset);
             }
             let _held = self.grants.hold(session, file).await?;
-            let range = range(place.offset(file.state.lock().size()), data)?;
+            let range = range(place.offset(file.state().size()), data)?;
             self.flusher.throttle(file, &range, matches!(origin, Origin::Call(_))).await;
             if let Origin::Call(first) = origin {
                 prepare(first).await?;
@@ -101,7 +101,7 @@ impl Fs {
             return None;
         }
         let _order = file.order.try_lock().ok()?;
-        let mut state = file.state.lock();
+        let mut state = file.change();
         let offset = place.offset(state.size());
         let range = range(offset, data).ok()?;
         let is_ready =
@@ -120,19 +120,19 @@ impl Fs {
     }
 
     /// Writes into the buffer and returns the offset. The caller holds the file's `order` lock and
-    /// grant. Fails with [`Errno::Stale`] if the grant ends with its session.
+    /// grant.
     async fn write_granted(
         &self,
         session: SessionId,
         file: &Arc<File>,
         place: Place,
         data: &[u8],
-    ) -> Result<u64, Errno> {
+    ) -> Result<u64, ChangeError> {
         // The client may have become read-only since the file was opened.
         self.must_be_writable()?;
-        let offset = place.offset(file.state.lock().size());
+        let offset = place.offset(file.state().size());
         let range = range(offset, data)?;
-        if self.has_future_ctime(&file.state.lock()) {
+        if self.has_future_ctime(&file.state()) {
             sometimes!("a write meets a ctime in the future");
             self.save_dirty_attrs(file).await?;
             without_receipts(self.touch(session, file)).await?;
@@ -144,9 +144,9 @@ impl Fs {
         let mut blocks: Vec<(u64, Vec<u8>)> = Vec::new();
         loop {
             let unread: Vec<u64> = {
-                let mut state = file.state.lock();
+                let mut state = file.change();
                 if !state.is_granted_in(session) || self.session.id() != session {
-                    return Err(ChangeError::SessionEnded.errno());
+                    return Err(ChangeError::TryAgain);
                 }
                 let is_read = |block: &u64| blocks.iter().any(|(read, _)| read == block);
                 let missing: Vec<u64> = state.buffer.missing(&range, state.size()).collect();
@@ -178,17 +178,17 @@ impl Fs {
         &self,
         file: &Arc<File>,
         range: &Range<u64>,
-    ) -> Result<Option<Earmark>, Errno> {
+    ) -> Result<Option<Earmark>, ChangeError> {
         let (demand, size) = {
-            let state = file.state.lock();
+            let state = file.state();
             (Demand::of(&state, blocks_of(range)), state.size())
         };
         match self.flusher.wait_for_capacity(demand).await {
-            Err(Errno::OverQuota) if range.end <= size => {
+            Err(ChangeError::Failed(Errno::OverQuota)) if range.end <= size => {
                 let view = self.reader.view(file, range.clone()).await?;
                 let is_hole = |segment: &Segment| matches!(segment.source, Source::Zeros);
                 if view.segments.iter().any(is_hole) {
-                    return Err(Errno::OverQuota);
+                    return Err(Errno::OverQuota.into());
                 }
                 self.flusher.wait_for_capacity(demand.overwriting()).await
             }
@@ -202,7 +202,7 @@ impl Fs {
         session: SessionId,
         file: &Arc<File>,
         range: Range<u64>,
-    ) -> Result<(), Errno> {
+    ) -> Result<(), ChangeError> {
         if range.is_empty() {
             return Ok(());
         }

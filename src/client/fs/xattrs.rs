@@ -207,7 +207,7 @@ impl Fs {
 
     /// Returns true if this mount has written data to the file that is not durable yet.
     fn is_dirty(&self, ino: Ino) -> bool {
-        self.files.find(ino).is_some_and(|file| !file.state.lock().is_clean())
+        self.files.find(ino).is_some_and(|file| !file.state().is_clean())
     }
 
     /// Commits what this mount has written to a file, and returns the file's attributes.
@@ -276,7 +276,7 @@ impl Fs {
         let Some(file) = self.files.find(ino) else {
             return;
         };
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if let Some(base) = state.base.as_mut().filter(|base| base.dv == dv) {
             base.md5 = Some(md5);
         }

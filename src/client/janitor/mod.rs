@@ -388,7 +388,9 @@ impl Rewriter {
         let moves = Relocate { stripe, epochs: placed.epochs, pieces };
         let moved = self.session.mutate(self.session.id(), Op::Relocate(moves)).await;
         self.session.ids.stripe_done(id);
-        let Reply::Relocated { pieces } = moved.map_err(RewriteError::NotTaken)? else {
+        let Reply::Relocated { pieces } =
+            moved.map_err(|error| RewriteError::NotTaken(error.errno()))?
+        else {
             return Err(RewriteError::NotTaken(wrong_reply()));
         };
         log::debug!("stripe {id} has taken over {pieces} of {} pieces", hints.len());

@@ -15,6 +15,7 @@ use super::rows::groups;
 use super::{Journal, Rows, Table, tables};
 use crate::content::{BLOCK64, block_start};
 use crate::file::FileState;
+use crate::file::change::FileRow;
 use crate::write::core::replay::{DIRTY, Replay};
 use okapifs_protocol::types::{DataVersion, Ino, SessionId, Timestamp};
 use okapifs_protocol::wire::lost_attrs::LostAttrs;
@@ -110,7 +111,7 @@ impl Journal {
     }
 
     /// Drops the blocks in `ranges` that the file no longer has to save, or all blocks if it is
-    /// clean. A loss must have been recorded before.
+    /// clean.
     pub(crate) fn drop_saved(
         &self,
         ino: Ino,
@@ -118,10 +119,14 @@ impl Journal {
         ranges: impl IntoIterator<Item = Range<u64>>,
     ) {
         if state.is_flushed(Duration::MAX) {
-            self.update(|rows| rows.drop_file(ino));
+            self.update(|rows| {
+                rows.keep_losses(ino, state);
+                rows.drop_file(ino);
+            });
         } else if state.grant.replay().is_none() {
             let saved = ranges.into_iter().flat_map(|range| state.saved_blocks(range));
             self.update(|rows| {
+                rows.keep_losses(ino, state);
                 for blocks in saved {
                     assert!(
                         blocks.start.is_multiple_of(BLOCK64) && blocks.end.is_multiple_of(BLOCK64),
@@ -156,6 +161,14 @@ impl Journal {
 }
 
 impl Rows {
+    /// Records a file's row before its change ends, so that a crash cannot keep the absence of its
+    /// data and forget the reason.
+    fn keep_losses(&mut self, ino: Ino, state: &FileState) {
+        if state.losses.count() > 0 || state.gone {
+            self.put(ino, &FileRow::of(state));
+        }
+    }
+
     fn describe(&mut self, ino: Ino, state: &FileState) {
         // The journal learns of a commit a moment before the file's state does.
         let recorded = self.get::<DirtyFile>(ino).map(|file| file.based_on).unwrap_or_default();

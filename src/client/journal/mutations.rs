@@ -138,7 +138,7 @@ impl Journal {
     pub(crate) fn answered(
         &self,
         taken: &[Taken],
-        replies: &[Result<Reply, Errno>],
+        replies: &[Result<Reply, ChangeError>],
         are_slots_intact: bool,
     ) {
         assert_eq!(taken.len(), replies.len(), "every mutation must have an outcome");
@@ -147,7 +147,7 @@ impl Journal {
                 let Some(SlotRow::InFlight(sent)) = rows.get(key(taken)) else { continue };
                 match reply {
                     Ok(reply) => rows.applied(&sent, reply),
-                    Err(errno) if *errno == ChangeError::InDoubt.errno() => rows.in_doubt(&sent),
+                    Err(ChangeError::IN_DOUBT) => rows.in_doubt(&sent),
                     Err(_) => {}
                 }
                 let next = SlotRow::Free(SlotSeq(taken.seq.0 + 1));

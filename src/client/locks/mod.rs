@@ -300,12 +300,12 @@ impl Locks {
         let may_confirm = request.mode.is_some() && self.session.deferred.lock().unsaved() > 0;
         loop {
             let session = self.session.when_reconnected().await;
-            if may_confirm && self.session.losses().count() > losses_before {
+            if may_confirm && self.session.losses().has_lost_since(losses_before) {
                 return Err(refused_after_loss());
             }
-            let outcome = self.attempt_in(session, handle, request, ticket, guards_wal).await;
-            if !self.session.was_not_applied(session, &outcome) {
-                return outcome;
+            match self.attempt_in(session, handle, request, ticket, guards_wal).await {
+                Err(ChangeError::TryAgain) => {}
+                outcome => return outcome.map_err(ChangeError::errno),
             }
         }
     }
@@ -317,7 +317,7 @@ impl Locks {
         request: LockRequest,
         ticket: Option<u64>,
         guards_wal: bool,
-    ) -> Result<Attempt, Errno> {
+    ) -> Result<Attempt, ChangeError> {
         let file = Arc::clone(self.table.lock().entry(request.ino).or_default());
         let turn = Arc::clone(&file.order).lock_owned().await;
         // The kernel names no process in an unlock.
@@ -329,10 +329,10 @@ impl Locks {
         }
         self.files.handle(handle)?;
         if self.wal.builds_on_lost_lock(&request) {
-            return Err(Errno::Io);
+            return Err(Errno::Io.into());
         }
         if self.session.id() != session {
-            return Err(ChangeError::SessionEnded.errno());
+            return Err(ChangeError::TryAgain);
         }
         let (locks, turn) = (Arc::clone(self), Some(turn));
         let granted = Granted { locks, file, turn, handle, session, undo: Vec::new() };
@@ -355,7 +355,7 @@ impl Locks {
         // A separate task, so that it completes even if the caller is cancelled. The `Granted` is
         // then dropped unused, either here or in the channel.
         task::spawn(async move { drop(tell.send(work.await)) });
-        told.await.unwrap_or(Err(Errno::Io))
+        told.await.unwrap_or(Err(Errno::Io.into()))
     }
 
     /// Takes or releases a lock. `granted` holds the turn, and has nothing to undo yet.
@@ -365,7 +365,7 @@ impl Locks {
         request: LockRequest,
         ticket: Option<u64>,
         verdict: Verdict,
-    ) -> Result<Attempt, Errno> {
+    ) -> Result<Attempt, ChangeError> {
         let first = match verdict {
             Verdict::Ordinary => request,
             Verdict::ExclusiveFirst => LockRequest { mode: Some(LockMode::Exclusive), ..request },
@@ -379,15 +379,15 @@ impl Locks {
         if ticket.is_some() || downgrades {
             self.session.journal.put(request.ino, &Undo(session, handle, undo.clone()));
         }
-        if let Err(errno) = self.change(&granted.file, (session, handle), &steps, ticket).await {
+        if let Err(error) = self.change(&granted.file, (session, handle), &steps, ticket).await {
             self.session.journal.remove::<Undo>(request.ino);
-            if errno == Errno::WouldBlock && verdict == Verdict::ExclusiveFirst {
+            if error == Errno::WouldBlock.into() && verdict == Verdict::ExclusiveFirst {
                 self.wal.log_other_mount(request.ino);
             }
-            return match errno {
-                Errno::WouldBlock if downgrades => Ok(Attempt::Refused),
-                Errno::WouldBlock => Ok(Attempt::Blocked),
-                errno => Err(errno),
+            return match error {
+                ChangeError::Failed(Errno::WouldBlock) if downgrades => Ok(Attempt::Refused),
+                ChangeError::Failed(Errno::WouldBlock) => Ok(Attempt::Blocked),
+                error => Err(error),
             };
         }
         granted.undo = undo;
@@ -398,14 +398,14 @@ impl Locks {
     }
 
     /// Makes these changes, and remembers those that succeed. Returns the outcome of the last one,
-    /// or [`ChangeError::SessionEnded`].
+    /// or [`ChangeError::TryAgain`].
     async fn change(
         self: &Arc<Self>,
         file: &Arc<FileLocks>,
         (session, handle): (SessionId, Handle),
         steps: &[LockRequest],
         ticket: Option<u64>,
-    ) -> Result<(), Errno> {
+    ) -> Result<(), ChangeError> {
         let (ino, wants_delegation) = (steps[0].ino, self.wants_delegation(steps));
         let _changing = self.changing.subscribe();
         let oldest_op = self.session.deferred.lock().oldest();
@@ -413,7 +413,7 @@ impl Locks {
         self.note_ended(ino, session, &ended, oldest_op);
         let decided = self.change_delegated(file, (session, handle), steps, ticket.is_some());
         if let Some(outcome) = decided.await {
-            return outcome;
+            return Ok(outcome?);
         }
         if !ended.is_empty() {
             self.write_mappings_back(file, session).await;
@@ -440,18 +440,18 @@ impl Locks {
                 }
             }
             self.session.journal.put(ino, &LockRow(own.clone(), handle));
-            return Err(ChangeError::SessionEnded.errno());
+            return Err(ChangeError::TryAgain);
         }
         let mut outcome = Ok(());
         for (step, reply) in steps.iter().zip(replies) {
-            outcome = match reply.map_err(|errno| self.session.explain(errno, session, None)) {
+            outcome = match reply {
                 // A deleted file has no locks left to release.
-                Err(ChangeError::Gone | ChangeError::Revoked) if step.mode.is_none() => {
+                Err(ChangeError::GONE) if step.mode.is_none() => {
                     own.done(step, handle, session);
                     self.session.journal.put(ino, &LockRow(own.clone(), handle));
                     Ok(())
                 }
-                Err(error) => Err(error.errno()),
+                Err(error) => Err(error),
                 Ok(_) => {
                     own.done(step, handle, session);
                     if !own.has_any(step.kind, step.owner) {
@@ -483,11 +483,10 @@ impl Locks {
             // An undo must not take a lost lock again.
             steps.retain(|step| file.own.lock().has_any(step.kind, step.owner));
             let Some(ino) = steps.first().map(|step| step.ino) else { return };
-            let Err(errno) = self.change(file, (session, handle), &steps, None).await else {
-                return;
-            };
-            if self.session.explain(errno, session, None) != ChangeError::SessionEnded {
-                return log::debug!("inode {ino}: a lock was not given up: {errno}");
+            match self.change(file, (session, handle), &steps, None).await {
+                Ok(()) => return,
+                Err(ChangeError::TryAgain) => {}
+                Err(error) => return log::debug!("inode {ino}: a lock was not given up: {error}"),
             }
             // No program needs these locks, so it must cost nothing if another machine takes them.
             for unlock in steps.extract_if(.., |step| step.mode.is_none()) {

@@ -38,7 +38,7 @@ use crate::journal::{JournaledMap, tables};
 use crate::locks::mirror::OwnLocks;
 use crate::mutex::{Mutex, rank};
 use crate::session::Session;
-use crate::session::losses::Name;
+use crate::losses::Name;
 use okapifs_protocol::types::{
     Conflict, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
 };

@@ -109,7 +109,7 @@ async fn fetch_maps(session: &Session, files: &Files, of: impl Iterator<Item = I
     for answer in session.query_all(queries).await {
         if let Ok(Answer::Map(told)) = answer {
             let file = files.get(told.attr.ino);
-            let mut state = file.state.lock();
+            let mut state = file.change();
             state.used = session.monotonic();
             state.learn_map(told);
         }
@@ -124,5 +124,5 @@ fn lacks_small_map(session: &Session, files: &Files, ino: Ino) -> bool {
         && (1..=SMALL_FILE_MAX).contains(&attr.size)
         && files
             .find(ino)
-            .is_none_or(|file| file.state.lock().map.first_unknown(&(0..attr.size)).is_some())
+            .is_none_or(|file| file.state().map.first_unknown(&(0..attr.size)).is_some())
 }

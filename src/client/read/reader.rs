@@ -107,7 +107,7 @@ impl Reader {
             match fetched {
                 Ok(parts) => {
                     if self.blocks.fetcher.have_moved(&stripes) {
-                        file.state.lock().map.forget();
+                        file.change().map.forget();
                     }
                     return Ok(parts);
                 }
@@ -123,7 +123,7 @@ impl Reader {
                         );
                         return Err(Errno::Io);
                     }
-                    file.state.lock().map.forget();
+                    file.change().map.forget();
                     // Usually the data has moved and a new map is enough, so the first retry is
                     // immediate.
                     if !std::mem::take(&mut is_first) {
@@ -153,7 +153,7 @@ impl Reader {
             if !self.blocks.fetcher.have_moved(stripes) {
                 continue;
             }
-            file.state.lock().map.forget();
+            file.change().map.forget();
             // The read finds an error by itself, with its next attempt.
             let Ok(view) = Box::pin(self.view(file, range.clone())).await else { return };
             let now = stripes_of(&view.segments);
@@ -190,7 +190,7 @@ impl Reader {
     ) -> Option<Vec<Bytes>> {
         let term = self.session.grant_term()?;
         let held = {
-            let state = file.state.lock();
+            let state = file.state();
             if state.lease.recall().is_some() || !state.grant.is_settled() {
                 return None;
             }
@@ -239,7 +239,7 @@ impl Reader {
         let since = Instant::now();
         loop {
             if may_end_early {
-                let unknown = file.state.lock().map.first_unknown(&range);
+                let unknown = file.state().map.first_unknown(&range);
                 range.end = unknown.filter(|at| *at > range.start).unwrap_or(range.end);
             }
             match file
@@ -247,7 +247,7 @@ impl Reader {
                 .await
             {
                 Some(Ok(view)) => return Ok(view),
-                Some(Err(_)) if file.state.lock().is_cutting(&range) => {
+                Some(Err(_)) if file.state().is_cutting(&range) => {
                     file.when(|state| (!state.is_cutting(&range)).then_some(())).await;
                 }
                 Some(Err(unknown)) => self.load(file, unknown).await?,
@@ -256,7 +256,7 @@ impl Reader {
                     if let Some(view) = self.cached_view(file, &range) {
                         return Ok(view);
                     }
-                    let recall = || file.state.lock().lease.recall();
+                    let recall = || file.state().lease.recall();
                     let asked_in = recall();
                     if let Some(view) = self.confirm(file, &range).await? {
                         // The kernel caches the data that it reads, and could serve it long after
@@ -282,7 +282,7 @@ impl Reader {
     /// Returns a view from the state cached under a shared lease, if that state is sufficient.
     fn cached_view(&self, file: &Arc<File>, range: &Range<u64>) -> Option<View> {
         let attr = self.session.cached_attr(file.ino)?;
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if !state.grant.is_unheld() || attr.dv < state.map.dv() {
             return None;
         }
@@ -295,13 +295,13 @@ impl Reader {
     async fn load(&self, file: &Arc<File>, from: u64) -> Result<(), Errno> {
         let told = self.ask(file, from, MAP_WINDOW, None).await?;
         let current = |state: &FileState| state.grant.is_held() && state.map.dv() == told.attr.dv;
-        if !current(&file.state.lock()) {
+        if !current(&file.state()) {
             // One of this client's commits was in flight, and the reply may be from before or after
             // it. Query again.
             tokio::time::sleep(VERSION_RETRY_DELAY).await;
             return Ok(());
         }
-        let mut state = file.state.lock();
+        let mut state = file.change();
         let telling = told.extents.filter(|extents| extents.to > from);
         let sensible =
             !current(&state) || telling.is_some_and(|extents| state.map.install(extents));
@@ -315,14 +315,14 @@ impl Reader {
         let mut checked = file.checked.lock().await;
         if *checked > check {
             // A check that was sent after this read began was answered during the wait.
-            let state = file.state.lock();
+            let state = file.state();
             if let Some(view) = ungranted_view(&state, range) {
                 return Ok(Some(view));
             }
         }
         let this_check = file.next_check.fetch_add(1, Ordering::Relaxed);
         let (from, known) = {
-            let state = file.state.lock();
+            let state = file.state();
             let wanted = state.base.as_ref().map(|attr| range.start..range.end.min(attr.size));
             match wanted.map(|wanted| state.map.first_unknown(&wanted)) {
                 Some(None) => (range.start, Some(state.map.dv())),
@@ -332,7 +332,7 @@ impl Reader {
         };
         let window = MAP_WINDOW.max(range.end.saturating_sub(from));
         let told = self.ask(file, from, window, known).await?;
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if !state.grant.is_unheld() || told.attr.dv < state.map.dv() {
             return Ok(None);
         }

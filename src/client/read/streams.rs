@@ -80,7 +80,7 @@ impl Streams {
             let Some((stream, file)) = next.0.upgrade().zip(next.1.upgrade()) else { continue };
             let Some(piece) = stream.lock().take(piece_bytes) else { continue };
             // Only a read extends the extent map, and that read queues the stream again.
-            match file.state.lock().map.first_unknown(&piece) {
+            match file.state().map.first_unknown(&piece) {
                 Some(unknown) => stream.lock().put_back(unknown),
                 None => queue.waiting.push_back(next),
             }
@@ -116,7 +116,7 @@ impl Streams {
 
 /// Returns the runs of a range, as far as the file's extent map is known.
 fn known_runs(file: &File, range: &Range<u64>) -> Vec<Segment> {
-    let state = file.state.lock();
+    let state = file.state();
     let mut layers = Layers::new(range.start..state.map.first_unknown(range).unwrap_or(range.end));
     state.map.lay(&mut layers);
     runs::join(layers.finish())

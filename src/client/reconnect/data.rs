@@ -27,19 +27,19 @@ impl Reconnector {
         let Some(file) = self.files.find(ino) else { return Outcome::Applied };
         // Commits that were in flight first report whether they were applied.
         file.when_settled().await;
-        if file.state.lock().grant.replay().is_none_or(Replay::is_empty) {
+        if file.state().grant.replay().is_none_or(Replay::is_empty) {
             self.flusher.drop_replay(&file);
             return Outcome::Applied;
         }
         let is_held =
-            file.state.lock().grant.replay().is_some_and(|it| it.held_by == Some(session));
+            file.state().grant.replay().is_some_and(|it| it.held_by == Some(session));
         if let Some(skip) = skip {
             if is_held {
                 self.release(session, ino).await;
             }
             return self.park(&file, skip).await;
         }
-        if file.state.lock().session.incarnation() != session.incarnation() {
+        if file.state().session.incarnation() != session.incarnation() {
             // The same version may stand for other content now.
             return self.park(&file, "the monitors have been restored from an old copy").await;
         }
@@ -61,12 +61,10 @@ impl Reconnector {
             Err(_) if self.session.is_revoked() => {
                 self.park(&file, "this machine was revoked").await
             }
-            Err(ChangeError::Gone) => {
+            Err(ChangeError::GONE) => {
                 // Only this mount can remove a file while it holds the grant.
                 if is_held {
-                    let mut state = file.state.lock();
-                    state.gone = true;
-                    self.session.journal.record_file(ino, &state);
+                    file.change().gone = true;
                 }
                 self.park(&file, "this file has been removed").await
             }
@@ -86,7 +84,7 @@ impl Reconnector {
 
     /// Makes the data dirty again under the new grant. Returns `None` if the content has changed.
     fn restore(&self, session: SessionId, file: &Arc<File>, attr: Attr) -> Option<Outcome> {
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if self.session.id() != session {
             return Some(Outcome::Interrupted);
         }
@@ -109,8 +107,7 @@ impl Reconnector {
         self.flusher.restore(file, &mut state, &replay);
         drop(state);
         let outcome = overtaken.map_or(Outcome::Applied, |attrs| self.lose_attrs(attrs, OVERTAKEN));
-        self.session.journal.replayed(file.ino, &file.state.lock());
-        file.changed.notify_waiters();
+        self.session.journal.replayed(file.ino, &file.state());
         Some(outcome)
     }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
+use crate::losses::Loss;
 use super::Reconnector;
 use crate::journal::{JournaledMap, tables};
 use crate::locks::history::PlainLock;
@@ -52,7 +53,7 @@ impl Reconnector {
         if let Some(held_until) = self.borrow_ranges(session, since).await {
             plan.lock_taken(held_until);
             if held_until >= lost_at {
-                self.session.losses().note_lock();
+                self.session.losses().record(Loss::Lock);
             }
         }
     }
@@ -61,7 +62,7 @@ impl Reconnector {
     /// true if the reconnect has lost a lock or a change.
     pub(super) async fn return_locks(&self, session: SessionId) -> bool {
         if !self.has_lost() && self.reclaim_held(session).await.is_some() {
-            self.session.losses().note_lock();
+            self.session.losses().record(Loss::Lock);
         }
         let has_lost = self.has_lost();
         if has_lost {

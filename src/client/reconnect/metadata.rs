@@ -5,6 +5,7 @@
 
 use std::fmt::Display;
 
+use crate::losses::Loss;
 use super::{Outcome, Reconnector};
 use crate::reconnect::replay_plan::Skip;
 use crate::session::change_error::ChangeError;
@@ -34,13 +35,13 @@ impl Reconnector {
         self.files.pin_if_used(&mut op);
         sometimes!("a name is replayed");
         match self.send(session, Op::Redo(op.clone())).await {
-            Err(ChangeError::SessionEnded) => Outcome::Interrupted,
+            Err(ChangeError::TryAgain) => Outcome::Interrupted,
             Ok(_) => Outcome::Applied,
-            Err(ChangeError::Refused(Errno::Busy)) => {
+            Err(ChangeError::Failed(Errno::Busy)) => {
                 self.lose_name(&op, "another machine has written to the file or has it open")
             }
-            Err(ChangeError::InDoubt) => self.lose_name(&op, Skip::InDoubt),
-            Err(error) => self.lose_name(&op, error.errno()),
+            Err(ChangeError::IN_DOUBT) => self.lose_name(&op, Skip::InDoubt),
+            Err(error) => self.lose_name(&op, error),
         }
     }
 
@@ -54,23 +55,23 @@ impl Reconnector {
             return self.lose_attrs(lost, skip);
         }
         match self.send(session, Op::RedoAttrs(Box::new(lost.clone()))).await {
-            Err(ChangeError::SessionEnded) => Outcome::Interrupted,
+            Err(ChangeError::TryAgain) => Outcome::Interrupted,
             Ok(Reply::Inode(is)) if lost.are_in(&is) => Outcome::Applied,
             Ok(Reply::Inode(_)) => self.lose_attrs(lost, OVERTAKEN),
             Ok(_) => self.lose_attrs(lost, wrong_reply()),
-            Err(error) => self.lose_attrs(lost, error.errno()),
+            Err(error) => self.lose_attrs(lost, error),
         }
     }
 
     pub(super) async fn send(&self, session: SessionId, op: Op) -> Result<Reply, ChangeError> {
         let mut replies = self.session.mutate_for_replay(session, vec![op]).await;
-        replies.remove(0).map_err(|errno| self.session.explain(errno, session, None))
+        replies.remove(0)
     }
 
     fn lose_name(&self, op: &DeferredOp, why: impl Display) -> Outcome {
         log::error!("{} is lost ({why}): check it, and do it again", described(op));
         sometimes!("a name is lost");
-        self.session.losses().note_op(op);
+        self.session.losses().record(Loss::Name(op));
         let is_file = op.made().is_none_or(|create| create.kind == FileKind::Regular);
         if is_file && op.new_name().is_some() {
             self.fail_file(op.ino());
@@ -83,7 +84,7 @@ impl Reconnector {
         log::error!("attributes of inode {ino} are lost ({why}): set them again: {changes:?}");
         match lost.base.kind {
             FileKind::Regular => self.fail_file(ino),
-            _ => self.session.losses().note_directory(ino),
+            _ => self.session.losses().record(Loss::Directory(ino)),
         }
         Outcome::Lost
     }
@@ -91,7 +92,7 @@ impl Reconnector {
     /// Makes the next fsync of a file fail, even if no program has opened the file yet.
     fn fail_file(&self, ino: Ino) {
         let file = self.files.get(ino);
-        self.flusher.fail_replay(ino, &mut file.state.lock(), Errno::Io);
+        self.flusher.fail_replay(ino, &mut file.change(), Errno::Io);
     }
 }
 

@@ -6,7 +6,7 @@
 //! and grants, and sets the unsaved data aside ([`Reconnector::forget_lost_sessions`]). It then
 //! works through a [`Plan`] ([`Reconnector::replay`]), while programs' new changes wait.
 //!
-//! Each change is either applied, or recorded in [`losses`](crate::session::losses) and logged.
+//! Each change is either applied, or recorded in [`losses`](crate::losses) and logged.
 //! [`locks`] gets the programs' locks back, unless another machine has taken one. [`metadata`]
 //! replays names and attributes, and [`data`] replays the content of files. [`restart`] prepares
 //! the same replay after a crash of the process.
@@ -26,6 +26,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use self::replay_plan::{Change, Item, Plan, Skip};
+use crate::losses::Loss;
 use super::deferred_ops::delegations::Unsaved;
 use super::file::File;
 use super::files::Files;
@@ -95,7 +96,7 @@ impl Reconnector {
             self.locks.waits.all_try();
             let mut files = self.files.all();
             // Open files are pinned first, because an overlay can keep millions of others in use.
-            files.sort_by_cached_key(|file| file.state.lock().handles == 0);
+            files.sort_by_cached_key(|file| file.state().handles == 0);
             let pins: Vec<Query> =
                 files.iter().filter_map(|file| self.forget(file, ended)).collect();
             self.session.forgotten(ended);
@@ -113,13 +114,13 @@ impl Reconnector {
     /// Fails all open handles and the next `okapifs sync`, because synced changes may be lost.
     fn note_rollback(&self) {
         self.files.lose_all();
-        self.session.losses().note_rollback();
+        self.session.losses().record(Loss::Rollback);
     }
 
     /// Drops a session's grant and map of a file. Returns the query that pins the file again if it
     /// is open.
     fn forget(&self, file: &Arc<File>, ended: SessionId) -> Option<Query> {
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if state.session == ended {
             if !state.is_clean() {
                 self.flusher.set_aside(file, &mut state);
@@ -139,7 +140,6 @@ impl Reconnector {
             Query::Open { ino: file.ino, generation }
         });
         drop(state);
-        file.changed.notify_waiters();
         pin
     }
 
@@ -158,7 +158,7 @@ impl Reconnector {
                 plan.doubt_ops();
             }
             let unsaved = |file: &Arc<File>| {
-                let state = file.state.lock();
+                let state = file.state();
                 let born = state.grant.replay()?.born;
                 Some((file.ino, born..=state.last_write.max(born)))
             };
@@ -195,7 +195,7 @@ impl Reconnector {
     /// Returns true if the latest reconnect has lost a change, or has found a lock taken.
     pub(crate) fn has_lost(&self) -> bool {
         let losses = self.session.losses();
-        losses.count() > losses.count_before_reconnect()
+        losses.has_lost_since(losses.count_before_reconnect())
     }
 
     /// Returns when the plan is empty or the session has ended.
@@ -259,7 +259,7 @@ impl Reconnector {
             }
         }
         for (file, item) in replayed {
-            if file.state.lock().has_lost_replay() {
+            if file.state().losses.has_lost_replay() {
                 plan.lost(&item);
             }
         }

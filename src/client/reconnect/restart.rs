@@ -32,9 +32,9 @@ impl Reconnector {
         let (turn, session) = (self.session.requests.inherit(), self.session.inherit());
         self.files.inherit(session.pins_from, &self.session.past);
         for file in self.files.all() {
-            let mut state = file.state.lock();
+            let mut state = file.change();
             state.used = self.session.monotonic();
-            if state.failures.count() > 0 {
+            if state.losses.count() > 0 {
                 self.flusher.note_lost_writes();
             }
         }
@@ -96,7 +96,7 @@ impl Reconnector {
         journal.limit_held(PINS_MAX);
         for (ino, session, replay) in journal.unsaved_data() {
             let file = self.files.get(ino);
-            let mut state = file.state.lock();
+            let mut state = file.change();
             // A removal may have been answered since the files were restored.
             state.gone |= journal.is_gone(ino);
             if replay.is_empty() {

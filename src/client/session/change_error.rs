@@ -1,34 +1,38 @@
-//! The reasons why a change fails.
+//! The two ways in which a change can fail.
 //!
-//! Messages and public functions carry only an [`Errno`], and [`Errno::Stale`] has four meanings
-//! there. Two of them call for another attempt, and the other two are final. `Session::explain`
-//! tells them apart.
+//! A program never sees [`ChangeError::TryAgain`], because `Session::change` makes another attempt.
+//! There is no `From` towards [`Errno`], so that a `?` cannot lose the difference.
 
 use okapifs_protocol::types::Errno;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ChangeError {
-    /// The session ended first. The change has no effect, and may be tried in the next session.
-    SessionEnded,
-    /// A volume may have begun to encrypt names, so that the leader refuses plaintext ones. The
-    /// change may be tried again with the new keys.
-    OldKeys,
-    /// The mount was revoked or fenced, so it gets no new session.
-    Revoked,
-    /// An inode, a snapshot or a grant that the change needs no longer exists.
-    Gone,
-    /// The change may or may not have been applied, so it must not be repeated.
-    InDoubt,
-    /// The change was not applied, for any other reason.
-    Refused(Errno),
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ChangeError {
+    /// The session or the grant that the change relied on has ended first. The change has no
+    /// effect, and may be prepared again.
+    #[error("its session or its grant has ended")]
+    TryAgain,
+    /// The change must not be repeated.
+    #[error("{0}")]
+    Failed(Errno),
 }
 
 impl ChangeError {
+    /// The change may or may not have been applied.
+    pub(crate) const IN_DOUBT: Self = Self::Failed(Errno::Io);
+    /// An inode or a snapshot that the change needs no longer exists, or this mount was revoked.
+    pub(crate) const GONE: Self = Self::Failed(Errno::Stale);
+
+    /// Returns the error for a caller that makes no other attempt.
     pub(crate) fn errno(self) -> Errno {
         match self {
-            Self::SessionEnded | Self::OldKeys | Self::Revoked | Self::Gone => Errno::Stale,
-            Self::InDoubt => Errno::Io,
-            Self::Refused(errno) => errno,
+            Self::TryAgain => Errno::Stale,
+            Self::Failed(errno) => errno,
         }
+    }
+}
+
+impl From<Errno> for ChangeError {
+    fn from(errno: Errno) -> Self {
+        Self::Failed(errno)
     }
 }

@@ -7,10 +7,8 @@
 //! | the mutation | its reply |
 //! |---|---|
 //! | was applied or refused | the reply that the monitors stored |
-//! | was not applied, and never will be | [`ChangeError::SessionEnded`] |
-//! | may or may not have been applied | [`ChangeError::InDoubt`] |
-//!
-//! A reply carries the error as an [`Errno`], which [`Session::explain`] interprets.
+//! | was not applied, and never will be | [`ChangeError::TryAgain`] |
+//! | may or may not have been applied | [`ChangeError::IN_DOUBT`] |
 
 use std::sync::Arc;
 
@@ -20,7 +18,7 @@ use crate::journal::requests::{self, Receipt, Step};
 use crate::leases::Asking;
 use crate::rider::{Replies, Rider};
 use crate::session::change_error::ChangeError;
-use crate::session::losses::{Effect, LossTracker};
+use crate::losses::{Call, Effect};
 use crate::session::slots::{self, Taken};
 use crate::snapshot_dir;
 use okapifs_protocol::types::{Attr, Errno, SessionId};
@@ -44,7 +42,7 @@ impl Session {
     ///
     /// No attempt begins while the mount reconnects after a lost session. The call fails with
     /// [`Errno::Io`] if it could depend on something that the reconnect has lost.
-    pub(crate) async fn change<T, Attempt: Future<Output = Result<T, Errno>>>(
+    pub(crate) async fn change<T, Attempt: Future<Output = Result<T, ChangeError>>>(
         &self,
         effect: Effect<'_>,
         attempt: impl Fn(SessionId) -> Attempt,
@@ -60,26 +58,22 @@ impl Session {
             if self.is_revoked() {
                 return Err(Errno::Io);
             }
-            let refuses = |losses: &mut LossTracker| {
-                losses.take_refusal(effect, losses_before, self.monotonic())
-            };
-            self.report_loss(refuses).map_err(|_| refused_after_loss())?;
+            let call = Call::Change { effect, since: losses_before, now: self.monotonic() };
+            self.report_loss(call).map_err(|_| refused_after_loss())?;
             let generation = self.key_generation();
-            let outcome = attempt(session).await;
-            match outcome.map_err(|errno| self.explain(errno, session, Some(generation))) {
-                Err(ChangeError::SessionEnded | ChangeError::OldKeys) => {}
+            match attempt(session).await {
+                Err(ChangeError::TryAgain) => {}
+                // A volume may have begun to encrypt names, so that the leader refuses plain ones.
+                Err(ChangeError::GONE) if self.key_generation() != generation => {}
                 outcome => return outcome.map_err(ChangeError::errno),
             }
         }
     }
 
-    /// Fails with [`Errno::Io`] if `take` finds a loss for the running request to report.
-    pub(crate) fn report_loss(
-        &self,
-        take: impl FnOnce(&mut LossTracker) -> bool,
-    ) -> Result<(), Errno> {
+    /// Fails with [`Errno::Io`] if the running request must report a loss.
+    pub(crate) fn report_loss(&self, call: Call<'_>) -> Result<(), Errno> {
         let mut losses = self.losses();
-        if take(&mut losses) { Err(self.journal.reports(Errno::Io)) } else { Ok(()) }
+        if losses.must_fail(call) { Err(self.journal.reports(Errno::Io)) } else { Ok(()) }
     }
 
     /// Returns the inode that an earlier process has changed in this step of the running request.
@@ -98,39 +92,9 @@ impl Session {
         self.when(|contact| !contact.is_reconnecting()).await.session()
     }
 
-    /// Returns the reason why a change in `session` has just failed. A caller that can try again
-    /// with new keys passes the [`Self::key_generation`] in which it began.
-    pub(crate) fn explain(
-        &self,
-        errno: Errno,
-        session: SessionId,
-        generation: Option<u64>,
-    ) -> ChangeError {
-        let had_old_keys = || generation.is_some_and(|old| old != self.key_generation());
-        match errno {
-            Errno::Stale if self.id() != session => ChangeError::SessionEnded,
-            Errno::Stale if had_old_keys() => ChangeError::OldKeys,
-            Errno::Stale if self.is_revoked() => ChangeError::Revoked,
-            Errno::Stale => ChangeError::Gone,
-            Errno::Io => ChangeError::InDoubt,
-            errno => ChangeError::Refused(errno),
-        }
-    }
-
-    /// Whether a change failed only because `session` ended first, so that it may be tried again.
-    pub(crate) fn was_not_applied<T>(
-        &self,
-        session: SessionId,
-        outcome: &Result<T, Errno>,
-    ) -> bool {
-        outcome
-            .as_ref()
-            .is_err_and(|errno| self.explain(*errno, session, None) == ChangeError::SessionEnded)
-    }
-
-    pub async fn mutate(self: &Arc<Self>, session: SessionId, op: Op) -> Result<Reply, Errno> {
+    pub async fn mutate(self: &Arc<Self>, session: SessionId, op: Op) -> Result<Reply, ChangeError> {
         let mut replies = self.mutate_all(session, vec![op]).await;
-        replies.pop().unwrap_or(Err(Errno::Io))
+        replies.pop().unwrap_or(Err(ChangeError::IN_DOUBT))
     }
 
     /// Applies several independent mutations in order, after the unsaved deferred operations. Once
@@ -169,7 +133,7 @@ impl Session {
     ) -> Replies {
         let count = ops.len();
         if ops.iter().any(snapshot_dir::is_changed_by) {
-            return vec![Err(Errno::ReadOnly); count];
+            return vec![Err(Errno::ReadOnly.into()); count];
         }
         let this = Arc::clone(self);
         let work = async move {
@@ -183,7 +147,7 @@ impl Session {
         };
         task::spawn(requests::for_current(work))
             .await
-            .unwrap_or_else(|_| vec![Err(ChangeError::InDoubt.errno()); count])
+            .unwrap_or_else(|_| vec![Err(ChangeError::IN_DOUBT); count])
     }
 
     async fn mutate_portion(
@@ -215,14 +179,14 @@ impl Session {
         let (ops, replies) = if let Some(replies) = carried {
             (ops, replies)
         } else if follows_loss && !ops.iter().all(Op::gives_back) {
-            let replies = vec![Err(refused_after_loss()); ops.len()];
+            let replies = vec![Err(refused_after_loss().into()); ops.len()];
             (ops, replies)
         } else {
             let asking = self.leases.ask_to_change(&ops);
             self.send(session, ops, coupling, asking).await
         };
         let (mut deferred, now) = (self.deferred.lock(), self.monotonic());
-        ops.iter().zip(&replies).for_each(|(op, reply)| deferred.end(op, reply, now));
+        ops.iter().zip(&replies).for_each(|(op, reply)| deferred.end(op, reply.as_ref().ok(), now));
         replies
     }
 
@@ -252,7 +216,7 @@ impl Session {
             () = self.deferred.save(|_| last) => {}
             _ = self.when(|contact| contact.session() != session) => {}
         }
-        self.losses().count() > losses_before && self.id() == session
+        self.losses().has_lost_since(losses_before) && self.id() == session
     }
 
     /// Sends mutations without waiting for deferred operations, and returns them with their
@@ -268,13 +232,15 @@ impl Session {
         let count = ops.len();
         let encrypted = match self.encrypt_names(&ops).await {
             Ok(encrypted) => encrypted,
-            Err(errno) => return (ops, vec![Err(errno); count]),
+            Err(errno) => return (ops, vec![Err(errno.into()); count]),
         };
         // Leasing stripe ids may use the reserved slots too, because commits need those ids.
         let gives_back = |op: &Op| op.gives_back() || matches!(op, Op::LeaseStripes { .. });
         let Some(taken) = self.take_slots(session, count, ops.iter().any(gives_back)).await else {
             self.when(|contact| !contact.is_forgetting()).await;
-            return (ops, vec![Err(ChangeError::SessionEnded.errno()); count]);
+            // A revoked mount gets no new session in which to try again.
+            let error = if self.id() == session { ChangeError::GONE } else { ChangeError::TryAgain };
+            return (ops, vec![Err(error); count]);
         };
         self.journal.sending(&taken, &ops);
         let (ops, plain) = match encrypted {
@@ -302,6 +268,7 @@ impl Session {
             Response::CommonMutated(replies, mut after, common) if replies.len() == count => {
                 after.attrs = self.id_map().attrs(after.attrs);
                 asking.changed(&ops, &replies, (&after, &common), self.clock.monotonic());
+                let replies = typed(replies);
                 self.journal.answered(&taken, &replies, true);
                 self.slots.lock().give_back(&taken);
                 self.slots_freed.notify_waiters();
@@ -328,10 +295,10 @@ impl Session {
                         "the monitors no longer know whether {count} changes of session {session} \
                          were applied; they fail with EIO, so check their files"
                     );
-                    vec![Err(ChangeError::InDoubt.errno()); count]
+                    vec![Err(ChangeError::IN_DOUBT); count]
                 })
             }
-            other => vec![Err(unexpected(other)); count],
+            other => vec![Err(unexpected(other).into()); count],
         };
         self.journal.answered(taken, &replies, false);
         replies
@@ -356,10 +323,8 @@ impl Session {
                 _ => return None,
             }
         };
-        let not_applied = Err(ChangeError::SessionEnded.errno());
-        Some(
-            replies.into_iter().map(|reply| reply.unwrap_or_else(|| not_applied.clone())).collect(),
-        )
+        let outcome = |stored: Option<Result<Reply, Errno>>| Ok(stored.ok_or(ChangeError::TryAgain)??);
+        Some(replies.into_iter().map(outcome).collect())
     }
 
     /// Waits for free slots. Returns `None` if the session ends first.
@@ -421,6 +386,11 @@ fn follows_deferred_ops(ops: &[Op], coupling: Coupling) -> bool {
         | Op::ReturnInodes
         | Op::HoldAttrs { .. } => false,
     }
+}
+
+/// The monitors' own refusals are final.
+pub(super) fn typed(replies: Vec<Result<Reply, Errno>>) -> Replies {
+    replies.into_iter().map(|reply| reply.map_err(ChangeError::Failed)).collect()
 }
 
 pub(crate) fn refused_after_loss() -> Errno {

@@ -8,13 +8,14 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 use tokio::sync::{MutexGuard, mpsc};
 
+use super::changes::typed;
 use super::{Session, unexpected};
 use crate::journal::mutations::InFlight;
 use crate::journal::{Dump, Journal, tables};
 use crate::mutex;
 use crate::net::link::Monitors;
 use crate::session::contact::Contact;
-use crate::session::losses::{LossTracker, Losses, Reports};
+use crate::losses::{Ledger, Losses, Reports};
 use crate::session::slots::Slots;
 use okapifs_protocol::types::timing::IDLE_RENEWAL_INTERVAL;
 use okapifs_protocol::types::{Ino, SessionId, Slot, SlotSeq};
@@ -62,23 +63,23 @@ impl Drop for Frozen<'_> {
     }
 }
 
-/// The locked [`LossTracker`]. Changes are recorded in the journal when this is dropped.
+/// The locked [`Ledger`]. Changes are recorded in the journal when this is dropped.
 pub struct LossesGuard<'a> {
-    losses: mutex::MutexGuard<'a, LossTracker>,
+    losses: mutex::MutexGuard<'a, Ledger>,
     before: [u64; 9],
     journal: &'a Journal,
 }
 
 impl Deref for LossesGuard<'_> {
-    type Target = LossTracker;
+    type Target = Ledger;
 
-    fn deref(&self) -> &LossTracker {
+    fn deref(&self) -> &Ledger {
         &self.losses
     }
 }
 
 impl DerefMut for LossesGuard<'_> {
-    fn deref_mut(&mut self) -> &mut LossTracker {
+    fn deref_mut(&mut self) -> &mut Ledger {
         &mut self.losses
     }
 }
@@ -166,7 +167,7 @@ impl Session {
         self.journal.put((), &row);
         *self.nonce.lock() = row.nonce;
         self.client.lock().run_lock.clone_from(&row.run_lock);
-        *self.losses.lock() = LossTracker::inherited(self.journal.get(()), self.journal.get(()));
+        *self.losses.lock() = Ledger::inherited(self.journal.get(()), self.journal.get(()));
         if row.lost.is_none() {
             self.losses().reconnect_begins();
         }
@@ -201,7 +202,7 @@ impl Session {
             match self.monitors.call(&Request::Mutate { session, mutations }).await.in_full() {
                 Response::CommonMutated(mut replies, ..) if replies.len() == taken.len() => {
                     replies.reverse();
-                    self.journal.answered(taken, &replies, true);
+                    self.journal.answered(taken, &typed(replies), true);
                 }
                 other => drop(self.unanswered(taken, &other).await),
             }

@@ -7,8 +7,8 @@
 //!
 //! This file opens, renews and replaces the session, and [`renewals`] decides when to renew.
 //! [`queries`] and [`changes`] send requests in the session, and [`ids`] leases numbers for new
-//! inodes and stripes in advance. [`contact`], [`slots`], [`id_pool`], [`credits`], [`id_map`] and
-//! [`losses`] are pure.
+//! inodes and stripes in advance. [`contact`], [`slots`], [`id_pool`], [`credits`] and
+//! [`id_map`] are pure.
 
 pub(crate) mod change_error;
 mod changes;
@@ -21,7 +21,6 @@ pub(crate) mod id_map;
 pub(crate) mod id_pool;
 mod ids;
 mod keys;
-pub(crate) mod losses;
 mod purge;
 mod queries;
 mod renewals;
@@ -41,7 +40,7 @@ pub(crate) use self::handover::Frozen;
 pub use self::handover::SessionRow;
 use self::id_map::IdMap;
 use self::ids::Ids;
-use self::losses::LossTracker;
+use crate::losses::Ledger;
 use self::slots::Slots;
 use super::deferred_ops::queue::DeferredQueue;
 use super::journal::Journal;
@@ -88,7 +87,7 @@ pub struct Session {
     has_ended: AtomicBool,
     lost: mpsc::UnboundedSender<SessionId>,
     /// Take no other lock while holding this one.
-    losses: Mutex<LossTracker>,
+    losses: Mutex<Ledger>,
 
     // State that is exchanged when the session is opened or renewed.
     grant_term_length: Mutex<Duration>,
@@ -452,8 +451,8 @@ macro_rules! unpack {
     ($variant:path, $result:expr) => {
         match $result {
             Ok($variant(value)) => Ok(value),
-            Ok(_) => Err($crate::session::wrong_reply()),
-            Err(errno) => Err(errno),
+            Ok(_) => Err($crate::session::wrong_reply().into()),
+            Err(error) => Err(error),
         }
     };
 }

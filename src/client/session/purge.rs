@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::change_error::ChangeError;
 use super::{Session, wrong_reply};
 use okapifs_protocol::types::{Errno, FileKind, Ino, VolumeId};
 use okapifs_protocol::wire::mutations::Op;
@@ -51,7 +52,7 @@ impl Session {
                 Step::RemoveDirectory { parent, name } => vec![Op::Rmdir { parent, name }],
             };
             for reply in self.mutate_all(self.when_reconnected().await, ops).await {
-                reply?;
+                reply.map_err(ChangeError::errno)?;
                 removed += 1;
             }
             progress(removed);

@@ -72,9 +72,9 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let file = File::new(INO);
+        let file = File::new(INO, &crate::journal::Journal::default());
         {
-            let mut state = file.state.lock();
+            let mut state = file.change();
             state.grant.granted(0);
             state.map = FileMap::empty(DataVersion(0));
         }
@@ -109,7 +109,7 @@ impl World {
 
     fn write(&mut self, offset: u64, data: &[u8]) {
         let range = offset..offset + data.len() as u64;
-        let mut state = self.file.state.lock();
+        let mut state = self.file.change();
         let missing: Vec<u64> = state.buffer.missing(&range, state.size()).collect();
         for block in missing {
             let end = (block + BLOCK64).min(state.size());
@@ -128,25 +128,25 @@ impl World {
 
     fn truncate(&mut self, size: u64) {
         {
-            let mut state = self.file.state.lock();
+            let mut state = self.file.change();
             if size < state.size() {
                 state.truncate(size);
             }
         }
         self.settle();
-        self.file.state.lock().truncate(size);
+        self.file.change().truncate(size);
         self.tell_hole(size, u64::MAX);
         self.model.resize(size as usize, 0);
     }
 
     fn punch(&mut self, start: u64, end: u64) {
         {
-            let mut state = self.file.state.lock();
+            let mut state = self.file.change();
             state.buffer.punch(&(start..end));
             state.map.punch(&(start..end));
         }
         self.settle();
-        self.file.state.lock().map.punch(&(start..end));
+        self.file.change().map.punch(&(start..end));
         self.tell_hole(start, end);
         let length = self.model.len();
         self.model[length.min(start as usize)..length.min(end as usize)].fill(0);
@@ -154,7 +154,7 @@ impl World {
 
     fn freeze(&mut self, which: Which) {
         let mut collector = StripeBuilder::new(self.seq, which, VolumeId::ROOT);
-        collector.add(&self.file, &mut self.file.state.lock());
+        collector.add(&self.file, &mut self.file.change());
         if let Some(frozen) = collector.finish(false) {
             self.seq += 1;
             self.frozen.push_back(frozen);
@@ -178,7 +178,7 @@ impl World {
             }],
         };
         let pieces = frozen.pieces();
-        let mut state = self.file.state.lock();
+        let mut state = self.file.change();
         for piece in &pieces {
             assert_eq!(piece.file_offset % BLOCK64, 0);
             assert_eq!(piece.stripe_offset % BLOCK, 0);
@@ -250,7 +250,7 @@ impl World {
 
     /// The map is forgotten and told again in portions.
     fn forget_map(&mut self, portion: u64) {
-        let mut state = self.file.state.lock();
+        let mut state = self.file.change();
         state.map.forget();
         let mut from = 0;
         while from < SIZE_MAX * 2 {
@@ -291,7 +291,7 @@ impl World {
     }
 
     fn check(&self) {
-        let state = self.file.state.lock();
+        let state = self.file.state();
         assert_eq!(state.size(), self.model.len() as u64);
         let content = self.read(&state, 0, state.size());
         let wrong = content.iter().zip(&self.model).position(|(a, b)| a != b);
@@ -318,7 +318,7 @@ proptest! {
         world.freeze(Which::All);
         world.settle();
         world.check();
-        let state = world.file.state.lock();
+        let state = world.file.state();
         prop_assert!(state.buffer.weight() == crate::write::core::buffer::Weight::default());
     }
 }
@@ -330,7 +330,7 @@ fn a_stream_becomes_whole_stripes_without_gaps() {
     for at in 0..17u64 {
         world.write(at << 20, &megabyte);
     }
-    let weight = world.file.state.lock().buffer.weight();
+    let weight = world.file.state().buffer.weight();
     assert_eq!((weight.full, weight.bytes, weight.growing), (2, 17 << 20, 1 << 20));
     world.freeze(Which::Full);
     world.freeze(Which::Full);

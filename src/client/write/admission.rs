@@ -121,7 +121,7 @@ impl Flusher {
     /// # Errors
     ///
     /// [`Errno::NoSpace`] when the cluster is full, [`Errno::OverQuota`] when the volume is.
-    pub(crate) async fn wait_for_capacity(&self, demand: Demand) -> Result<Option<Earmark>, Errno> {
+    pub(crate) async fn wait_for_capacity(&self, demand: Demand) -> Result<Option<Earmark>, ChangeError> {
         let Demand { volume, bytes, .. } = demand;
         let mut full_since = None;
         loop {
@@ -145,7 +145,7 @@ impl Flusher {
                         continue;
                     }
                     if !is_freeing {
-                        return Err(Errno::NoSpace);
+                        return Err(Errno::NoSpace.into());
                     }
                 }
                 Admission::Reserve => {
@@ -153,7 +153,7 @@ impl Flusher {
                         continue;
                     }
                     if self.budgets.lock().uncommitted(volume) == 0 {
-                        return Err(Errno::OverQuota);
+                        return Err(Errno::OverQuota.into());
                     }
                     self.start_flush_volumes(|other| other == volume);
                 }
@@ -183,7 +183,7 @@ impl Flusher {
     }
 
     /// Reserves space for `bytes` more. Returns true if that much is available.
-    async fn reserve(&self, volume: VolumeId, bytes: u64) -> Result<bool, Errno> {
+    async fn reserve(&self, volume: VolumeId, bytes: u64) -> Result<bool, ChangeError> {
         let _one = self.reserving.lock().await;
         if self.session.placement().volume(volume).is_none() {
             // The volume is newer than the placement map.
@@ -191,7 +191,7 @@ impl Flusher {
             let is_known = self.session.placement().volume(volume).is_some();
             return is_known.then_some(true).ok_or_else(|| {
                 log::error!("the monitors return no information about volume {volume}");
-                Errno::Io
+                Errno::Io.into()
             });
         }
         let asked = self.budgets.lock().ask(volume, bytes);
@@ -203,19 +203,19 @@ impl Flusher {
         volume: VolumeId,
         asked: Reservation,
         ahead: u64,
-    ) -> Result<bool, Errno> {
+    ) -> Result<bool, ChangeError> {
         let session = self.session.id();
         let op = Op::Reserve(Reserve { volume, bytes: asked.bytes, ahead });
         let reply = self.session.mutate(session, op).await;
         if self.session.id() != session {
             // Whatever the reply says, the reservation has ended with its session.
-            return Err(ChangeError::SessionEnded.errno());
+            return Err(ChangeError::TryAgain);
         }
         match reply? {
             Reply::Reserved { bytes } => {
                 Ok(self.budgets.lock().granted(volume, session, asked, bytes))
             }
-            _ => Err(wrong_reply()),
+            _ => Err(wrong_reply().into()),
         }
     }
 }

@@ -29,7 +29,7 @@ impl Fs {
         let mut recorded = BTreeMap::from_iter(recorded.map(|(ino, _, replay)| (ino, replay)));
         let (mut inos, mut idle) = (BTreeSet::new(), Vec::new());
         for file in self.files.all() {
-            let state = file.state.lock();
+            let state = file.state();
             let is_busy = state.users > 0 || !is_quiet(&state);
             if state.is_clean() && !is_busy {
                 continue;
@@ -51,7 +51,7 @@ impl UnsavedFiles {
         for (file, recorded) in &self.idle {
             match recorded {
                 Some(recorded) => {
-                    compare_description(audit, file.ino, recorded, &file.state.lock());
+                    compare_description(audit, file.ino, recorded, &file.state());
                 }
                 None => audit.report(file.ino, "the row is missing"),
             }
@@ -62,12 +62,12 @@ impl UnsavedFiles {
         audit.allow_only(|ino| self.inos.contains(&Ino(ino)));
         for (file, recorded) in &self.idle {
             let Some(recorded) = recorded else { continue };
-            let state = file.state.lock();
+            let state = file.state();
             for range in unrecorded(recorded, &state) {
                 audit.report(file.ino, format_args!("the bytes {range:?} are missing or differ"));
             }
             // Blocks that are committed while their file awaits a replay stay until it is clean.
-            if state.replayed.is_none() {
+            if !state.losses.is_replayed(std::time::Duration::ZERO) {
                 for range in recorded.ranges().into_iter().flat_map(|it| state.saved_blocks(it)) {
                     audit.report(file.ino, format_args!("the bytes {range:?} are left over"));
                 }
@@ -79,7 +79,7 @@ impl UnsavedFiles {
     pub(crate) fn audit_last_writes(&self, audit: &mut Audit, session: &Session) {
         let oldest = session.deferred.lock().oldest();
         for (file, _) in &self.idle {
-            let live = file.state.lock().last_write;
+            let live = file.state().last_write;
             if oldest.is_some_and(|oldest| oldest < live) {
                 audit.compare(file.ino, session.journal.last_write(file.ino), live);
             }
@@ -104,7 +104,7 @@ impl Flusher {
 
 fn compare_description(audit: &mut Audit, ino: Ino, recorded: &Replay, state: &FileState) {
     // After any refused piece, the journal assumes that the grant may have ended.
-    if state.failures.count() == 0 {
+    if state.losses.count() == 0 {
         audit.compare((ino, "held_by"), recorded.held_by, Some(state.session));
     }
     if !recorded.is_based_on(state.map.dv()) {
@@ -125,7 +125,7 @@ fn unrecorded(recorded: &Replay, state: &FileState) -> Vec<Range<u64>> {
     let mut layers = Layers::new(0..u64::MAX);
     state.buffer.lay(&mut layers);
     // If a newer stripe was lost, the journal has its bytes in place of an older stripe's.
-    let frozen = state.frozen.iter().rev().filter(|_| state.failures.count() == 0);
+    let frozen = state.frozen.iter().rev().filter(|_| state.losses.count() == 0);
     for (start, bytes) in frozen.flat_map(|part| &part.pieces) {
         let source = |part: &Range<u64>| Source::Bytes(bytes.slice(relative(part, *start)));
         layers.add(*start..start + bytes.len() as u64, source);

@@ -17,6 +17,7 @@ use super::placer::Placed;
 use crate::file::{File, FileState};
 use crate::journal::requests;
 use crate::rider::{Replies, Rider};
+use crate::session::change_error::ChangeError;
 use crate::session::{Session, wrong_reply};
 use okapifs_protocol::types::{Errno, Ino, SessionId, StripePiece, StripeRecord, Timestamp};
 use okapifs_protocol::wire::mutations::{Commit, CommitPiece, HeldAttrs, Op, PieceOutcome, Reply};
@@ -67,7 +68,7 @@ pub async fn send(
         // reason.
         if reply.is_ok() && !session_lost {
             for set in files {
-                let mut state = frozen.files[&set.ino].state.lock();
+                let mut state = frozen.files[&set.ino].change();
                 state.attrs_saved(set);
                 session.journal.attrs_saved(set.ino);
             }
@@ -78,7 +79,7 @@ pub async fn send(
     let mut results: Vec<CommitOutcome> = Vec::with_capacity(batch.len());
     let mut newer: Vec<(Ino, Range<u64>)> = Vec::new();
     for ((ready, commit), reply) in batch.iter().zip(&commits).zip(replies).rev() {
-        results.push(match reply {
+        results.push(match reply.map_err(ChangeError::errno) {
             Ok(Reply::Committed(outcomes)) if outcomes.len() == commit.pieces.len() => {
                 newer.extend(ready.pieces.iter().map(range));
                 CommitOutcome::Accepted(outcomes)
@@ -151,7 +152,7 @@ async fn send_chain(
     if let Some(rider) = rider {
         rider.answer(&mut replies);
     }
-    if let [Err(errno), Err(Errno::NotTried)] = replies[..] {
+    if let [Err(errno), Err(ChangeError::Failed(Errno::NotTried))] = replies[..] {
         // The commit would have been refused for the same reason as the attributes.
         replies[1] = Err(errno);
     }
@@ -164,7 +165,7 @@ async fn send_chain(
 fn keep_unless_lost(flusher: &Flusher, asker: SessionId, ready: &mut Ready) -> bool {
     let Frozen { seq, files, .. } = &*ready.frozen;
     flusher.set_aside_frozen(&ready.frozen, |state| state.session != asker);
-    let is_kept = |file: &Arc<File>| file.state.lock().has_part(*seq);
+    let is_kept = |file: &Arc<File>| file.state().has_part(*seq);
     ready.pieces.retain(|piece| files.get(&piece.ino).is_some_and(is_kept));
     if ready.pieces.is_empty() {
         flusher.session.ids.stripe_done(ready.placed.record.id);
@@ -179,7 +180,7 @@ fn announce(ready: &Ready, riders: &mut Vec<Rider>) -> Commit {
     let last: BTreeMap<Ino, usize> = ready.pieces.iter().map(|piece| piece.ino).zip(0..).collect();
     let mut files: BTreeMap<Ino, (Option<Timestamp>, bool)> = BTreeMap::new();
     for (ino, file) in &ready.frozen.files {
-        let mut state = file.state.lock();
+        let mut state = file.change();
         let Some(at) = state.frozen.iter().position(|part| part.seq == ready.frozen.seq) else {
             continue;
         };
@@ -192,12 +193,11 @@ fn announce(ready: &Ready, riders: &mut Vec<Rider>) -> Commit {
             state.grant.release();
         }
         // A rename may follow only a piece whose acceptance saves every write to the file.
-        if release && is_only_piece(ready, last[ino]) && state.failures.count() == 0 {
+        if release && is_only_piece(ready, last[ino]) && state.losses.count() == 0 {
             riders.extend(state.rider.take().map(|rider| *rider));
         } else if state.rider.is_some() && !is_only {
             sometimes!("a rename waits for a later commit");
         }
-        file.changed.notify_waiters();
         files.insert(*ino, (state.frozen[at].mtime, release));
     }
     let piece = |(at, piece): (usize, &StripePiece)| {
@@ -224,7 +224,7 @@ fn is_only_piece(ready: &Ready, at: usize) -> bool {
 /// Returns the dirty attributes, if any, to send before an announced commit. No further attributes
 /// are set until the commit is answered.
 fn dirty_attrs(ready: &Ready) -> Option<(&Frozen, Vec<HeldAttrs>)> {
-    let files = ready.frozen.files.values().map(|file| file.state.lock());
+    let files = ready.frozen.files.values().map(|file| file.state());
     let files = files.filter(|state| state.is_committing()).filter_map(|state| state.dirty_attrs());
     Some((&*ready.frozen, files.collect::<Vec<_>>())).filter(|(_, files)| !files.is_empty())
 }
@@ -234,7 +234,7 @@ fn dirty_attrs(ready: &Ready) -> Option<(&Frozen, Vec<HeldAttrs>)> {
 fn is_worth_caching(frozen: &Frozen) -> bool {
     is_small(frozen.payload.len() as u64)
         && frozen.files.values().any(|file| {
-            let state = file.state.lock();
+            let state = file.state();
             let is_update = state.base.as_ref().is_some_and(|base| base.size > 0);
             state.readers > 0 || state.handles > 0 && is_update
         })
@@ -248,7 +248,7 @@ fn accept(flusher: &Flusher, ready: &Ready, commit: &Commit, outcomes: &[PieceOu
         let same = commit.pieces[at..].iter().take_while(|piece| piece.piece.ino == ino).count();
         let (pieces, results) = (&commit.pieces[at..at + same], &outcomes[at..at + same]);
         if let Some(file) = ready.frozen.files.get(&ino) {
-            let mut state = file.state.lock();
+            let mut state = file.change();
             for (piece, outcome) in pieces.iter().zip(results) {
                 settle(flusher, file, &mut state, piece, &ready.placed.record, *outcome);
             }
@@ -289,13 +289,11 @@ fn accepted(commit: &Commit, outcomes: &[PieceOutcome]) -> u64 {
 /// Drops frozen bytes that are committed or no longer need to be.
 fn forget_frozen(flusher: &Flusher, ready: &Ready) {
     for file in ready.frozen.files.values() {
-        let mut state = file.state.lock();
+        let mut state = file.change();
         flusher.drop_part(file.ino, &mut state, ready.frozen.seq);
         if state.may_release() {
             flusher.release_later(file);
         }
-        drop(state);
-        file.changed.notify_waiters();
     }
 }
 
@@ -313,10 +311,7 @@ fn settle(
             let added = state.map.holes(&range);
             state.map.commit(&piece.piece, record);
             state.map.advance(dv);
-            if let Some(failure) = &mut state.failures.last {
-                failure.dv = failure.dv.max(dv);
-                flusher.session.journal.record_file(file.ino, state);
-            }
+            state.losses.committed(dv);
             if let Some(replay) = state.grant.replay_mut() {
                 replay.committed(dv);
             }
@@ -340,7 +335,6 @@ fn settle(
         PieceOutcome::GrantRevoked => {}
         PieceOutcome::FileGone => {
             state.gone = true;
-            flusher.session.journal.record_file(file.ino, state);
             flusher.discard(file, state);
             state.grant.revoked();
         }
@@ -381,13 +375,11 @@ fn retract(ready: &Ready, newer: &[(Ino, Range<u64>)], errno: Errno) -> CommitOu
     sometimes!("a commit is refused");
     log::warn!("the commit of stripe {id} was refused ({errno}): it is written again");
     for file in ready.frozen.files.values() {
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if let Some(part) = state.frozen.iter_mut().find(|part| part.seq == ready.frozen.seq) {
             part.sent = false;
         }
         state.grant.not_released();
-        drop(state);
-        file.changed.notify_waiters();
     }
     ready.frozen.keep_pieces(left);
     CommitOutcome::Again
@@ -398,7 +390,7 @@ fn retract(ready: &Ready, newer: &[(Ino, Range<u64>)], errno: Errno) -> CommitOu
 fn cut(ready: &Ready, newer: &[(Ino, Range<u64>)]) -> Vec<StripePiece> {
     let left = without(&ready.pieces, newer);
     for file in ready.frozen.files.values() {
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if let Some(part) = state.frozen.iter_mut().find(|part| part.seq == ready.frozen.seq) {
             let ours: Vec<StripePiece> =
                 left.iter().filter(|piece| piece.ino == file.ino).copied().collect();

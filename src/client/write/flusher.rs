@@ -180,7 +180,7 @@ impl Flusher {
     }
 
     pub fn start_flush(&self, file: &Arc<File>) {
-        let state = file.state.lock();
+        let state = file.state();
         // A file whose attributes are unknown has no data in flight.
         let Some(base) = &state.base else { return };
         let lane = self.lane(base.volume);
@@ -221,7 +221,7 @@ impl Flusher {
     /// file's state.
     pub(crate) async fn flush(&self, file: &Arc<File>) {
         let moment = self.session.monotonic();
-        while !file.state.lock().is_flushed(moment) {
+        while !file.state().is_flushed(moment) {
             self.start_flush(file);
             // Retry after a while, because the data to flush may have moved to another list.
             tokio::time::timeout(FLUSH_RETRY_DELAY, file.when_flushed(moment)).await.ok();
@@ -231,7 +231,7 @@ impl Flusher {
     pub(crate) async fn flush_all(&self, files: &[Arc<File>]) {
         let moment = self.session.monotonic();
         for file in files {
-            while !file.state.lock().is_flushed(moment) {
+            while !file.state().is_flushed(moment) {
                 self.start_flush_all();
                 tokio::time::timeout(FLUSH_RETRY_DELAY, file.when_flushed(moment)).await.ok();
             }

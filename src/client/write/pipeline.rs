@@ -119,7 +119,7 @@ impl Pipeline {
     fn oldest(&self) -> Option<Duration> {
         loop {
             let (listed, file) = self.lane.lists.lock().dirty.front().cloned()?;
-            let mut state = file.state.lock();
+            let mut state = file.change();
             let oldest = state.buffer.oldest();
             if oldest == Some(listed) {
                 return oldest;
@@ -151,7 +151,7 @@ impl Pipeline {
             let Some(file) = lane.next(which) else {
                 break;
             };
-            let mut state = file.state.lock();
+            let mut state = file.change();
             flusher.discard_if_gone(&file, &mut state);
             let before = state.buffer.weight();
             stripe.add(&file, &mut state);
@@ -164,11 +164,9 @@ impl Pipeline {
             } else {
                 lane.list_again(&file, &mut state, which);
             }
-            drop(state);
-            file.changed.notify_waiters();
         }
         for file in passed {
-            lane.list_again(&file, &mut file.state.lock(), which);
+            lane.list_again(&file, &mut file.change(), which);
         }
         // Data that is old, or that a caller is waiting for, must not wait for a batch.
         let urgent = matches!(which, Which::Urgent | Which::Express | Which::Older(_));

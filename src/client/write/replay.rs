@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::losses::Loss;
 use super::core::commit_queue::FreezeSeq;
 use super::core::replay::{DIRTY, Replay};
 use super::flusher::Flusher;
@@ -57,7 +58,7 @@ impl Flusher {
     /// changed it. Called with the file's state locked.
     pub(crate) fn restore(&self, file: &Arc<File>, state: &mut FileState, replay: &Replay) {
         let before = state.buffer.weight();
-        state.replayed = Some((self.session.monotonic(), state.replay_losses));
+        state.losses.set_replayed(Some(self.session.monotonic()));
         for (offset, bytes) in replay.pieces() {
             state.buffer.write(offset, bytes, replay.born);
         }
@@ -74,7 +75,7 @@ impl Flusher {
     /// session.
     pub(crate) fn set_aside_frozen(&self, frozen: &Frozen, is_lost: impl Fn(&FileState) -> bool) {
         for file in frozen.files.values() {
-            let mut state = file.state.lock();
+            let mut state = file.change();
             if !is_lost(&state) || !state.has_part(frozen.seq) {
                 continue;
             }
@@ -88,8 +89,6 @@ impl Flusher {
             if let (Some(part), Some(replay)) = (sent, state.grant.replay_mut()) {
                 replay.add(part.seq, part.pieces);
             }
-            drop(state);
-            file.changed.notify_waiters();
         }
     }
 
@@ -97,7 +96,7 @@ impl Flusher {
     /// programs. Returns false if nothing is lost, because this mount has removed the closed file.
     pub(crate) async fn park(&self, file: &File, why: String) -> bool {
         let replay = {
-            let mut state = file.state.lock();
+            let mut state = file.change();
             let is_wanted = !state.gone || state.handles > 0;
             state.grant.replay_mut().filter(|_| is_wanted).map(Replay::take)
         };
@@ -105,7 +104,7 @@ impl Flusher {
         if let Some(replay) = replay {
             sometimes!("data is parked");
             self.lost_found.keep(file.ino, replay, why).await;
-            self.fail_replay(file.ino, &mut file.state.lock(), Errno::Io);
+            self.fail_replay(file.ino, &mut file.change(), Errno::Io);
         }
         self.drop_replay(file);
         is_lost
@@ -113,20 +112,18 @@ impl Flusher {
 
     /// Lets programs use the file again, with the content that the monitors have.
     pub(crate) fn drop_replay(&self, file: &File) {
-        let mut state = file.state.lock();
+        let mut state = file.change();
         if self.take_replay(&mut state).is_some() {
             state.forget();
-            state.replayed = None;
+            state.losses.set_replayed(None);
             self.session.journal.drop_saved(file.ino, &state, []);
         }
-        drop(state);
-        file.changed.notify_waiters();
     }
 
     /// Parks all unsaved data of a file whose piece of this stripe lacked the grant. Under a newer
     /// grant, that data could overwrite what other clients have written since.
     pub(super) async fn park_revoked(&self, file: &Arc<File>, seq: FreezeSeq) {
-        match &mut *file.state.lock() {
+        match &mut *file.change() {
             state if state.has_part(seq) => self.set_all_aside(file, state),
             _ => return,
         }
@@ -136,23 +133,23 @@ impl Flusher {
     /// Parks a file's bytes in a stripe that the cluster has refused, and reports their loss.
     pub(super) async fn park_refused(&self, file: &File, seq: FreezeSeq, errno: Errno) {
         let (refused, is_replayed) = {
-            let state = file.state.lock();
+            let state = file.state();
             let Some(part) = state.frozen.iter().find(|part| part.seq == seq) else { return };
             if state.gone && !state.is_used() {
                 return;
             }
             let mut refused = Replay::new(state.map.dv(), state.size(), None, part.born);
             refused.add(seq, part.pieces.clone());
-            (refused, state.is_replayed(part))
+            (refused, state.losses.is_replayed(part.born))
         };
         let why = format!("the cluster has refused written data ({errno})");
         self.lost_found.keep(file.ino, refused, why).await;
         if is_replayed {
             sometimes!("the cluster refuses replayed data");
-            self.fail_replay(file.ino, &mut file.state.lock(), errno);
+            self.fail_replay(file.ino, &mut file.change(), errno);
         } else {
             // Removals must keep working, because they free the space that was lacking.
-            self.fail_next_write(file.ino, &mut file.state.lock(), errno);
+            self.fail_next_write(file.ino, &mut file.change(), errno);
         }
     }
 
@@ -162,7 +159,7 @@ impl Flusher {
         self.set_aside_frozen(frozen, |state| state.session != self.session.id());
         for file in frozen.files.values() {
             self.park_refused(file, frozen.seq, errno).await;
-            let mut state = file.state.lock();
+            let mut state = file.change();
             if !state.has_part(frozen.seq) {
                 // The data was already lost with the session.
                 continue;
@@ -172,8 +169,6 @@ impl Flusher {
             if state.may_release() {
                 self.release_later(file);
             }
-            drop(state);
-            file.changed.notify_waiters();
         }
     }
 
@@ -187,10 +182,13 @@ impl Flusher {
 
     /// Records a lost write, so that the programs that use the file get an error.
     pub(crate) fn fail(&self, ino: Ino, state: &mut FileState, errno: Errno) {
+        self.record_loss(ino, state, errno, false);
+    }
+
+    fn record_loss(&self, ino: Ino, state: &mut FileState, errno: Errno, leaves_gap: bool) {
         self.note_lost_writes();
-        self.session.losses().note_failed_write(ino);
-        state.failures.add(errno, state.map.dv());
-        self.session.journal.record_file(ino, state);
+        self.session.losses().record(Loss::Write(ino));
+        state.losses.record(errno, state.map.dv(), leaves_gap);
     }
 
     pub(crate) fn note_lost_writes(&self) {
@@ -199,15 +197,14 @@ impl Flusher {
 
     /// A replay has lost data, attributes or the name of a file.
     pub(crate) fn fail_replay(&self, ino: Ino, state: &mut FileState, errno: Errno) {
-        self.session.losses().note_file(ino);
+        self.session.losses().record(Loss::File(ino));
         self.fail_next_write(ino, state, errno);
     }
 
     /// Like [`Self::fail`], and also keeps the file's writers from continuing behind the gap.
     fn fail_next_write(&self, ino: Ino, state: &mut FileState, errno: Errno) {
-        state.replay_losses += 1;
         // The file's entry outlives its last use, so that a later open still reports the failure.
         state.used = self.session.monotonic();
-        self.fail(ino, state, errno);
+        self.record_loss(ino, state, errno, true);
     }
 }

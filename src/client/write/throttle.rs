@@ -55,16 +55,16 @@ impl Flusher {
 
     /// Waits until a write may add to the backlog. Unless it `may_wait`, it is only counted.
     pub(crate) async fn throttle(&self, file: &File, range: &Range<u64>, may_wait: bool) {
-        let lane = self.lane(file.state.lock().volume());
+        let lane = self.lane(file.state().volume());
         let in_order = async {
             let _turn = lane.turn.lock().await;
             let admitted = || lane.backlog.lock().admit().then_some(());
             while timeout(POLL_INTERVAL, wait::until(&lane.drained, admitted)).await.is_err() {}
         };
         let out_of_order = async {
-            while !self.passes_throttle(&mut file.state.lock(), range) {
+            while !self.passes_throttle(&mut file.change(), range) {
                 if !may_wait || self.is_awaited(file) || self.placer.lacks_servers(lane.volume) {
-                    file.state.lock().is_unthrottled = true;
+                    file.change().is_unthrottled = true;
                     return lane.backlog.lock().exempt(range.end - range.start);
                 }
                 sometimes!("a write waits for the backlog");
@@ -82,7 +82,7 @@ impl Flusher {
             () = out_of_order => {}
             () = in_order => {
                 let stripe_bytes = lane.backlog.lock().stripe_bytes();
-                file.state.lock().buffer.stripe_bytes = stripe_bytes;
+                file.change().buffer.stripe_bytes = stripe_bytes;
             }
         }
     }
@@ -93,7 +93,7 @@ impl Flusher {
         !self.session.is_working()
             || *self.is_throttle_lifted.borrow()
             || self.session.leases.is_clearing()
-            || is_recalled(&file.state.lock())
+            || is_recalled(&file.state())
     }
 }
 

@@ -151,7 +151,7 @@ async fn fsync_or_the_release_saves_the_attributes_of_lost_data(client: &Client<
     for is_synced in [true, false] {
         let (ino, handle) = unpack(client).await;
         let file = client.fs.files.get(ino);
-        client.fs.flusher.discard(&file, &mut file.state.lock());
+        client.fs.flusher.discard(&file, &mut file.change());
         match is_synced {
             true => client.fs.fsync(handle).await.unwrap(),
             false => client.close(ino, handle).await,

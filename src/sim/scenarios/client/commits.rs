@@ -41,7 +41,7 @@ impl Client<'_> {
         self.write(handle, 0, &[seq; 4096]).await;
         let file = self.fs.files.get(ino);
         let mut stripe = StripeBuilder::new(seq.into(), Which::Urgent, VolumeId::ROOT);
-        stripe.add(&file, &mut file.state.lock());
+        stripe.add(&file, &mut file.change());
         let frozen = Arc::new(stripe.finish(true).unwrap());
         let (pieces, placer) = (frozen.pieces(), &self.fs.flusher.placer);
         let placed =
@@ -66,7 +66,7 @@ async fn a_refused_stripe_is_written_again_beneath_newer_data(client: &Client<'_
     client.write(handle, 0, &data).await;
     let overwrite = async {
         client.fs.flusher.start_flush(&file);
-        until(|| !file.state.lock().frozen.is_empty()).await;
+        until(|| !file.state().frozen.is_empty()).await;
         client.write(handle, 4096, &[9; 8192]).await;
         client.fs.fsync(handle).await.unwrap();
     };
@@ -122,7 +122,7 @@ async fn a_piece_over_the_quota_does_not_keep_the_grant(client: &Client<'_>) {
     };
     assert_eq!(join!(take_space, client.fs.sync_all()).1, Err(Errno::Io));
     assert_eq!((client.saved(ino).stored, client.is_held(ino)), (4096, false));
-    assert!(client.fs.files.find(ino).is_none_or(|file| !file.state.lock().grant.is_held()));
+    assert!(client.fs.files.find(ino).is_none_or(|file| !file.state().grant.is_held()));
 }
 
 /// The data is lost in the background, so no program knows.
@@ -136,7 +136,7 @@ async fn a_file_whose_data_was_lost_replaces_no_other_file(client: &Client<'_>) 
     fs.release(handle).await;
     let file = fs.files.get(ino);
     client.refuse_commits(TOO_OFTEN).await;
-    file.when(|state| state.failures.last.is_some().then_some(())).await;
+    file.when(|state| state.losses.since(0).err()).await;
     let replace = || fs.rename(Ino::ROOT, b"new", Ino::ROOT, b"good", RenameMode::Replace);
     assert_eq!(replace().await, Err(Errno::Io));
     fs.sync_all().await.expect("this sync loses nothing");

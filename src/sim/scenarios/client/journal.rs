@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 
+use okapifs_client::losses::Loss;
 use super::harness::{Client, content, until};
 use super::locks::posix;
 use super::tap::{Stage, is_commit, ops};
@@ -33,14 +34,14 @@ async fn forgotten_rows_are_noticed(client: &Client<'_>) {
     let (ino, handle) = client.create().await;
     client.try_lock(handle, posix(1, Exclusive)).await.unwrap();
     client.fs.refers(ino);
-    client.fs.session.losses().note_file(ino);
+    client.fs.session.losses().record(Loss::File(ino));
     client.write(handle, 0, &content(5000)).await;
     let differences = || Audit::of(&client.fs).unwrap().differences;
     assert_eq!(differences(), [""; 0]);
 
     // A changed byte is noticed, not only a missing row.
     let now = client.fs.session.monotonic();
-    client.fs.files.get(ino).state.lock().buffer.write(4500, b"unrecorded", now);
+    client.fs.files.get(ino).change().buffer.write(4500, b"unrecorded", now);
     assert!(matches!(&differences()[..], [only] if only.starts_with("Data,")));
 
     use Table::{DirtyFiles, Files, Handles, Locks, Losses, Root, Slots};

@@ -208,7 +208,7 @@ async fn an_md5_covers_only_the_data_in_its_stripe(client: &Client<'_>) {
     let mut stripe = StripeBuilder::new(1, Which::Urgent, VolumeId::ROOT);
     for data in [b"first", b"later"] {
         client.write(handle, 0, data).await;
-        stripe.add(&file, &mut file.state.lock());
+        stripe.add(&file, &mut file.change());
     }
     let frozen = stripe.finish(true).unwrap();
     assert_eq!(frozen.pieces().len(), 1, "the later write belongs to the next stripe");
@@ -254,7 +254,7 @@ async fn concurrent_writers_read_their_own_data(client: &Client<'_>) {
 
 async fn a_small_write_is_admitted_while_a_copy_fills_the_buffer(client: &Client<'_>) {
     let (file, flusher) = (client.fs.files.get(client.create().await.0), &client.fs.flusher);
-    let admit = |bytes| flusher.admit(Demand::of(&file.state.lock(), bytes));
+    let admit = |bytes| flusher.admit(Demand::of(&file.state(), bytes));
     flusher.budgets.lock().buffered(VolumeId::ROOT, 0, 128 << 20);
     assert!(matches!((admit(1 << 20), admit(4096)), (Admission::Busy, Admission::Go(_))));
     flusher.budgets.lock().done(VolumeId::ROOT, 128 << 20);

@@ -1,4 +1,7 @@
-//! The changes that a replay has lost, and the calls that must fail because of them.
+//! Decides which calls fail after this mount has lost a change. The module is pure.
+//!
+//! The [`Ledger`] records each [`Loss`] of the mount, and judges each [`Call`] that may depend on
+//! one. [`file`](mod@file) does the same for the calls on the file that has lost data.
 //!
 //! Programs were told that these changes had succeeded, and may have gone on to something that
 //! depends on them. `mv` between volumes is the typical case: it copies a file and then removes the
@@ -7,6 +10,8 @@
 //!
 //! Programs may ignore a refusal, and SQLite ignores a failed sync of a directory. So the mount
 //! also remembers each loss until `okapifs sync`, or the file's own fsync or close, has failed.
+
+pub mod file;
 
 use bincode::{Decode, Encode};
 
@@ -34,8 +39,36 @@ pub(crate) enum Effect<'a> {
     Destroys(&'a [Name<'a>]),
 }
 
+/// Something that programs were told had succeeded.
+#[derive(Clone, Copy, Debug)]
+pub enum Loss<'a> {
+    /// A buffered write has failed. That alone refuses no change to other files.
+    Write(Ino),
+    /// A replay has lost data or attributes of a file.
+    File(Ino),
+    /// A replay has lost attributes of a directory.
+    Directory(Ino),
+    /// A replay has lost a creation, rename or removal.
+    Name(&'a DeferredOp),
+    /// Another machine has taken a lock that this mount held.
+    Lock,
+    /// The monitors have gone back to an older state, so any earlier change may be lost.
+    Rollback,
+}
+
+/// A call that a loss can make fail.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Call<'a> {
+    /// A change that began when [`Ledger::count`] was `since`, and is about to be made `now`.
+    Change { effect: Effect<'a>, since: u64, now: Duration },
+    /// An fsync of this directory, which fails once for a loss.
+    SyncOfDirectory(Ino),
+    /// `okapifs sync`. Its failure reports every loss, and ends the guard.
+    SyncOfMount,
+}
+
 #[derive(Debug, Default)]
-pub struct LossTracker {
+pub struct Ledger {
     refusals: Losses,
     reports: Reports,
 }
@@ -88,10 +121,15 @@ struct Guard {
     refused: HashSet<(Ino, Vec<u8>)>,
 }
 
-impl LossTracker {
+impl Ledger {
     /// The number of losses so far. A call compares it before and after it waits.
     pub fn count(&self) -> u64 {
         self.refusals.count
+    }
+
+    /// Returns true if a call that began when the count was `count` has waited through a loss.
+    pub(crate) fn has_lost_since(&self, count: u64) -> bool {
+        self.refusals.count > count
     }
 
     /// Returns the rows for another process. A running guard starts again there.
@@ -128,54 +166,44 @@ impl LossTracker {
         self.refusals.count_before_recovery
     }
 
-    /// The monitors have gone back to an older state, so any earlier change may be lost.
-    pub(crate) fn note_rollback(&mut self) {
-        self.note_other_loss();
+    pub fn record(&mut self, loss: Loss<'_>) {
+        match loss {
+            Loss::Write(ino) => _ = self.reports.refused.insert(ino),
+            Loss::File(ino) => self.record_inode(ino),
+            Loss::Directory(dir) => {
+                self.record_inode(dir);
+                self.refusals.directories.insert(dir);
+                self.reports.has_other_loss = true;
+            }
+            Loss::Name(op) => {
+                self.record_inode(op.ino());
+                if let Some(parent) = op.parent() {
+                    self.refusals.names.extend(op.new_name().map(|name| (parent, name.to_vec())));
+                    let made = op.made().filter(|new| new.kind == FileKind::Directory);
+                    self.refusals.directories.extend(made.map(|new| new.ino).into_iter().chain([parent]));
+                    self.reports.has_other_loss = true;
+                }
+            }
+            Loss::Lock => {
+                self.refusals.count += 1;
+                self.reports.has_other_loss = true;
+            }
+            Loss::Rollback => self.reports.has_other_loss = true,
+        }
+        self.reports.limit_size();
     }
 
-    /// Another machine has taken a lock that this mount held.
-    pub(crate) fn note_lock(&mut self) {
-        self.refusals.count += 1;
-        self.reports.has_other_loss = true;
-    }
-
-    /// Data or attributes of a file are lost.
-    pub fn note_file(&mut self, ino: Ino) {
+    fn record_inode(&mut self, ino: Ino) {
         self.refusals.count += 1;
         self.refusals.unreported.insert(ino);
         self.refusals.guard = None;
         self.reports.has_failed_directory_sync = false;
         self.reports.lost.insert(ino);
-        self.reports.limit_size();
-    }
-
-    /// A buffered write has failed. That alone refuses no change to other files.
-    pub(crate) fn note_failed_write(&mut self, ino: Ino) {
-        self.reports.refused.insert(ino);
-        self.reports.limit_size();
     }
 
     /// The file was emptied or removed, so its failed writes no longer matter.
     pub(crate) fn discarded(&mut self, ino: Ino) {
         self.reports.refused.remove(&ino);
-    }
-
-    /// Attributes of a directory are lost.
-    pub(crate) fn note_directory(&mut self, dir: Ino) {
-        self.note_file(dir);
-        self.refusals.directories.insert(dir);
-        self.note_other_loss();
-    }
-
-    /// A creation, rename or removal is lost.
-    pub(crate) fn note_op(&mut self, op: &DeferredOp) {
-        self.note_file(op.ino());
-        let Some(parent) = op.parent() else { return };
-        self.refusals.names.extend(op.new_name().map(|name| (parent, name.to_vec())));
-        self.refusals.directories.insert(parent);
-        self.note_other_loss();
-        let directory = op.made().filter(|new| new.kind == FileKind::Directory);
-        self.refusals.directories.extend(directory.map(|new| new.ino));
     }
 
     /// An fsync or a close of the file has failed.
@@ -192,41 +220,27 @@ impl LossTracker {
                 && self.refusals.names.contains(&(dir, name.to_vec()))
     }
 
-    /// Returns true if a call that began when the count was `count_before` must fail.
-    pub(crate) fn take_refusal(
-        &mut self,
-        effect: Effect<'_>,
-        count_before: u64,
-        now: Duration,
-    ) -> bool {
-        let has_waited_through_loss = self.refusals.count > count_before;
-        match effect {
-            Effect::Adds(_) if has_waited_through_loss => true,
-            Effect::Adds(names) => {
-                // A program that creates a name again knows that the name was gone.
+    /// Decides whether a call fails, and notes what it has reported.
+    pub(crate) fn must_fail(&mut self, call: Call<'_>) -> bool {
+        match call {
+            Call::Change { effect: Effect::Adds(_), since, .. } if self.has_lost_since(since) => true,
+            Call::Change { effect: Effect::Adds(names), .. } => {
+                // The name is no longer protected, because its program knows that it was gone.
                 self.take_names(names);
                 false
             }
-            Effect::Destroys(names) => {
-                self.take_names(names) | self.take_guarded(names, now) | has_waited_through_loss
+            Call::Change { effect: Effect::Destroys(names), since, now } => {
+                self.take_names(names) | self.take_guarded(names, now) | self.has_lost_since(since)
+            }
+            Call::SyncOfDirectory(dir) => {
+                self.refusals.directories.remove(&dir) | self.take_unreported()
+            }
+            Call::SyncOfMount => {
+                self.end_guard();
+                let Reports { lost, refused, has_other_loss, .. } = std::mem::take(&mut self.reports);
+                has_other_loss || !lost.is_empty() || !refused.is_empty()
             }
         }
-    }
-
-    /// Decides whether an fsync of this directory fails. It fails once for a loss.
-    pub(crate) fn take_for_directory(&mut self, dir: Ino) -> bool {
-        self.refusals.directories.remove(&dir) | self.take_unreported()
-    }
-
-    /// Decides whether `okapifs sync` fails. The failure reports every loss, and ends the guard.
-    pub(crate) fn take_all(&mut self) -> bool {
-        self.end_guard();
-        let Reports { lost, refused, has_other_loss, .. } = std::mem::take(&mut self.reports);
-        has_other_loss || !lost.is_empty() || !refused.is_empty()
-    }
-
-    fn note_other_loss(&mut self) {
-        self.reports.has_other_loss = true;
     }
 
     fn take_guarded(&mut self, names: &[Name<'_>], now: Duration) -> bool {
@@ -273,18 +287,19 @@ mod tests {
     const DIR: Ino = Ino(5);
     const FILE: Ino = Ino(6);
 
-    fn lost_name() -> LossTracker {
+    fn lost_name() -> Ledger {
         let entry = Named { parent: DIR, name: b"job".to_vec(), ino: FILE };
         let new_name = b"job.taken".to_vec();
-        let mut losses = LossTracker::default();
-        losses.note_op(&DeferredOp::Rename { entry, new_name, time: Timestamp::default() });
+        let mut losses = Ledger::default();
+        losses.record(Loss::Name(&DeferredOp::Rename { entry, new_name, time: Timestamp::default() }));
         losses
     }
 
     /// Returns true if a removal that begins after the loss, at the given second, fails.
-    fn refuses(losses: &mut LossTracker, name: &str, second: u64) -> bool {
+    fn refuses(losses: &mut Ledger, name: &str, second: u64) -> bool {
         let names = [(DIR, name.as_bytes())];
-        losses.take_refusal(Effect::Destroys(&names), losses.count(), Duration::from_secs(second))
+        let (effect, now) = (Effect::Destroys(&names), Duration::from_secs(second));
+        losses.must_fail(Call::Change { effect, since: losses.count(), now })
     }
 
     #[test]
@@ -292,8 +307,8 @@ mod tests {
         let mut losses = lost_name();
         losses.reported(FILE);
         for effect in [Effect::Adds(&[]), Effect::Destroys(&[(DIR, b"other")])] {
-            assert!(losses.take_refusal(effect, 0, Duration::ZERO));
-            assert!(!losses.take_refusal(effect, losses.count(), Duration::ZERO));
+            assert!(losses.must_fail(Call::Change { effect, since: 0, now: Duration::ZERO }));
+            assert!(!losses.must_fail(Call::Change { effect, since: 1, now: Duration::ZERO }));
         }
     }
 
@@ -307,46 +322,46 @@ mod tests {
 
     #[test]
     fn a_sync_of_the_mount_does_not_repeat_a_loss_that_fsync_reported() {
-        let mut losses = LossTracker::default();
-        losses.note_file(FILE);
+        let mut losses = Ledger::default();
+        losses.record(Loss::File(FILE));
         losses.reported(FILE);
-        assert!(!losses.take_all());
+        assert!(!losses.must_fail(Call::SyncOfMount));
         let mut losses = lost_name();
-        assert_eq!([(); 2].map(|()| losses.take_all()), [true, false]);
+        assert_eq!([(); 2].map(|()| losses.must_fail(Call::SyncOfMount)), [true, false]);
     }
 
     #[test]
     fn neither_a_directory_sync_nor_the_guard_uses_up_the_report() {
-        let mut losses = LossTracker::default();
+        let mut losses = Ledger::default();
         for start in [0, 100] {
-            losses.note_file(FILE);
-            assert_eq!([(); 2].map(|()| losses.take_for_directory(DIR)), [true, false]);
+            losses.record(Loss::File(FILE));
+            assert_eq!([(); 2].map(|()| losses.must_fail(Call::SyncOfDirectory(DIR))), [true, false]);
             assert!(refuses(&mut losses, "a", start) && !refuses(&mut losses, "b", start + 10));
         }
         losses.discarded(FILE);
-        assert_eq!([(); 2].map(|()| losses.take_all()), [true, false]);
+        assert_eq!([(); 2].map(|()| losses.must_fail(Call::SyncOfMount)), [true, false]);
     }
 
     #[test]
     fn an_fsync_does_not_report_a_lost_name() {
         let mut losses = lost_name();
         losses.reported(FILE);
-        assert!(losses.take_all());
+        assert!(losses.must_fail(Call::SyncOfMount));
     }
 
     #[test]
     fn failed_writes_are_remembered_in_bounded_space() {
-        let mut losses = LossTracker::default();
-        (0..=LISTED_MAX as u64).for_each(|ino| losses.note_failed_write(Ino(ino)));
+        let mut losses = Ledger::default();
+        (0..=LISTED_MAX as u64).for_each(|ino| losses.record(Loss::Write(Ino(ino))));
         assert!(losses.reports.refused.is_empty() && !refuses(&mut losses, "a", 0));
-        assert!(losses.take_all());
+        assert!(losses.must_fail(Call::SyncOfMount));
     }
 
     #[test]
     fn a_lost_name_stays_protected_after_the_loss_was_reported() {
         let mut losses = lost_name();
-        assert_eq!([(); 2].map(|()| losses.take_for_directory(DIR)), [true, false]);
-        assert!(losses.take_all());
+        assert_eq!([(); 2].map(|()| losses.must_fail(Call::SyncOfDirectory(DIR))), [true, false]);
+        assert!(losses.must_fail(Call::SyncOfMount));
         assert!(!refuses(&mut losses, "other", 0) && losses.protects((DIR, b"job.taken")));
         assert_eq!([(); 2].map(|()| refuses(&mut losses, "job.taken", 0)), [true, false]);
     }
