@@ -149,7 +149,8 @@ impl Grants {
             // An applied truncation must not be repeated, even if the session has ended since.
             truncated
         }));
-        Some(work.await.unwrap_or(Err(Errno::Io.into()))).filter(|reply| *reply != Err(Errno::NotTried.into()))
+        Some(work.await.unwrap_or(Err(Errno::Io.into())))
+            .filter(|reply| *reply != Err(Errno::NotTried.into()))
     }
 
     /// Records the grant that came with a newly created file.
@@ -251,7 +252,11 @@ impl Grants {
         }
     }
 
-    async fn acquire(self: &Arc<Self>, session: SessionId, file: &Arc<File>) -> Result<Use, ChangeError> {
+    async fn acquire(
+        self: &Arc<Self>,
+        session: SessionId,
+        file: &Arc<File>,
+    ) -> Result<Use, ChangeError> {
         let (done, result) = oneshot::channel();
         let (grants, file) = (Arc::clone(self), Arc::clone(file));
         // A separate task, so that it completes even if the caller is cancelled.

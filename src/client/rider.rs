@@ -7,8 +7,8 @@
 
 use tokio::sync::oneshot;
 
-use crate::session::change_error::ChangeError;
 use super::journal::requests;
+use crate::session::change_error::ChangeError;
 use okapifs_protocol::types::{Errno, SessionId};
 use okapifs_protocol::wire::mutations::{Op, Reply};
 

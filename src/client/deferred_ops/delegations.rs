@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
-use crate::session::change_error::ChangeError;
 use crate::metadata_cache::footprint::inodes_of;
-use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId};
+use okapifs_protocol::types::{Attr, FileKind, Ino, SessionId};
 use okapifs_protocol::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp};
 use okapifs_protocol::wire::mutations::{Op, Reply};
 use okapifs_protocol::wire::queries::Query;
@@ -279,7 +278,6 @@ impl DeferredOps {
 
     /// Records that a change is being sent to the monitors. [`Self::end`] must follow. Returns the
     /// last deferred operation that must be saved before the change.
-    #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub fn begin(&mut self, op: &Op, session: SessionId, now: Duration) -> DeferredSeq {
         self.busy.extend(busy_by(op));
         match op {
@@ -288,41 +286,7 @@ impl DeferredOps {
             Op::Create(new) if new.wants_delegation() => {
                 self.dirs.insert(new.ino, Delegation::made_in(new.parent, session, now));
             }
-            Op::Create(_)
-            | Op::TmpFile(_)
-            | Op::Link { .. }
-            | Op::Unlink { .. }
-            | Op::Rmdir { .. }
-            | Op::Rename(_)
-            | Op::SetAttr { .. }
-            | Op::SetOwner { .. }
-            | Op::Accessed { .. }
-            | Op::Truncate { .. }
-            | Op::Punch { .. }
-            | Op::Clone(_)
-            | Op::SetXattr { .. }
-            | Op::RemoveXattr { .. }
-            | Op::Commit(_)
-            | Op::Relocate(_)
-            | Op::Acquire { .. }
-            | Op::Release { .. }
-            | Op::SetMd5 { .. }
-            | Op::Reserve(_)
-            | Op::Lock(_)
-            | Op::CloseStripes { .. }
-            | Op::CloneAsOf { .. }
-            | Op::SetHeld(_)
-            | Op::Steps(_)
-            | Op::Redo(_)
-            | Op::Cancel
-            | Op::RedoAttrs(_)
-            | Op::CloneVersion { .. }
-            | Op::HoldLocks { .. }
-            | Op::ReturnLocks { .. }
-            | Op::Reclaim { .. }
-            | Op::ReserveInodes { .. }
-            | Op::ReturnInodes
-            | Op::HoldAttrs { .. } => {}
+            _ => {}
         }
         self.last_in(session)
     }
@@ -333,11 +297,11 @@ impl DeferredOps {
         self.last_that(|unsaved| unsaved.session == session)
     }
 
-    /// Records the reply to a change.
-    pub fn end(&mut self, op: &Op, reply: &Result<Reply, ChangeError>, now: Duration) {
+    /// Records the reply to a change, or with `None` that it has failed.
+    pub fn end(&mut self, op: &Op, reply: Option<&Reply>, now: Duration) {
         let over = busy_by(op);
         if !over.is_empty() {
-            self.note_change(op.removes_name(), now);
+            self.note_change(op.properties().removes_name, now);
         }
         for busy in over {
             let at = self.busy.iter().position(|other| *other == busy).expect("it has begun");
@@ -349,12 +313,15 @@ impl DeferredOps {
             }
         }
         match (op, reply) {
-            (Op::Create(_), Ok(Reply::HeldDirectory(_))) => {}
-            (Op::Create(new), Ok(Reply::HeldUnderQuota(_))) => {
+            (Op::Create(_), Some(Reply::HeldDirectory(_))) => {}
+            (Op::Create(new), Some(Reply::HeldUnderQuota(_))) => {
                 self.dirs.entry(new.ino).and_modify(|entry| entry.is_under_quota = true);
             }
             (Op::Create(new), _) => drop(self.dirs.remove(&new.ino)),
-            (Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_), Ok(reply)) => {
+            (
+                Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_),
+                Some(reply),
+            ) => {
                 inodes_of(op, reply).into_iter().for_each(|ino| self.leave(ino));
             }
             (Op::Hold { dir } | Op::HoldAttrs { dir }, reply) => {
@@ -364,49 +331,13 @@ impl DeferredOps {
                 // However long the request took, it does not count as a pause by the program.
                 self.last_change = now;
                 match reply {
-                    Ok(Reply::Held { parent }) => entry.parent = *parent,
+                    Some(Reply::Held { parent }) => entry.parent = *parent,
                     _ if entry.reason != Reason::Emptied => entry.session = None,
                     _ => (entry.session, self.run) = (None, RUN_AFTER_REFUSAL),
                 }
             }
             (Op::Release { ino }, _) => drop(self.crossing.remove(ino)),
-            (
-                Op::TmpFile(_)
-                | Op::Link { .. }
-                | Op::Unlink { .. }
-                | Op::Rmdir { .. }
-                | Op::Rename(_)
-                | Op::SetAttr { .. }
-                | Op::SetOwner { .. }
-                | Op::Accessed { .. }
-                | Op::Truncate { .. }
-                | Op::Punch { .. }
-                | Op::Clone(_)
-                | Op::SetXattr { .. }
-                | Op::RemoveXattr { .. }
-                | Op::Commit(_)
-                | Op::Relocate(_)
-                | Op::Acquire { .. }
-                | Op::SetMd5 { .. }
-                | Op::Reserve(_)
-                | Op::Lock(_)
-                | Op::LeaseInodes
-                | Op::LeaseStripes { .. }
-                | Op::CloseStripes { .. }
-                | Op::CloneAsOf { .. }
-                | Op::SetHeld(_)
-                | Op::Steps(_)
-                | Op::Redo(_)
-                | Op::Cancel
-                | Op::RedoAttrs(_)
-                | Op::CloneVersion { .. }
-                | Op::HoldLocks { .. }
-                | Op::ReturnLocks { .. }
-                | Op::Reclaim { .. }
-                | Op::ReserveInodes { .. }
-                | Op::ReturnInodes,
-                _,
-            ) => {}
+            _ => {}
         }
     }
 
@@ -517,48 +448,13 @@ impl DeferredOps {
     }
 }
 
-#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn busy_by(op: &Op) -> Vec<Busy> {
     let dirs = op.names().into_iter().map(|(dir, _)| dir);
     let mut busy: Vec<Busy> = dirs.clone().map(Busy::Inode).collect();
     match op {
         Op::Rmdir { .. } | Op::Rename(_) => busy.extend(dirs.map(Busy::SubdirectoriesOf)),
         Op::Create(new) => busy.push(Busy::Inode(new.ino)),
-        Op::Link { ino, .. }
-        | Op::SetAttr { ino, .. }
-        | Op::SetOwner { ino, .. }
-        | Op::SetXattr { ino, .. }
-        | Op::RemoveXattr { ino, .. } => busy.push(Busy::Inode(*ino)),
-        Op::TmpFile(_)
-        | Op::Unlink { .. }
-        | Op::Accessed { .. }
-        | Op::Truncate { .. }
-        | Op::Punch { .. }
-        | Op::Clone(_)
-        | Op::Commit(_)
-        | Op::Relocate(_)
-        | Op::Acquire { .. }
-        | Op::Release { .. }
-        | Op::SetMd5 { .. }
-        | Op::Reserve(_)
-        | Op::Lock(_)
-        | Op::LeaseInodes
-        | Op::LeaseStripes { .. }
-        | Op::CloseStripes { .. }
-        | Op::CloneAsOf { .. }
-        | Op::SetHeld(_)
-        | Op::Steps(_)
-        | Op::Redo(_)
-        | Op::Hold { .. }
-        | Op::Cancel
-        | Op::RedoAttrs(_)
-        | Op::CloneVersion { .. }
-        | Op::HoldLocks { .. }
-        | Op::ReturnLocks { .. }
-        | Op::Reclaim { .. }
-        | Op::ReserveInodes { .. }
-        | Op::ReturnInodes
-        | Op::HoldAttrs { .. } => {}
+        _ => busy.extend(op.changed_without_grant().map(Busy::Inode)),
     }
     busy
 }
@@ -611,7 +507,7 @@ mod tests {
         let mut ops = DeferredOps::default();
         let mkdir = Op::Create(new(Ino::ROOT, DIR, FileKind::Directory));
         ops.begin(&mkdir, US, NOW);
-        ops.end(&mkdir, &Ok(Reply::HeldDirectory(attr(DIR, 1))), NOW);
+        ops.end(&mkdir, Some(&Reply::HeldDirectory(attr(DIR, 1))), NOW);
         make(&mut ops, FILE, NOW);
         ops
     }
@@ -638,7 +534,7 @@ mod tests {
         ops.begin(&mkdir, US, NOW);
         assert_eq!(ops.take_idle(NOW + IDLE), [], "its release would come before it");
         assert!(ops.recall(DIR));
-        ops.end(&mkdir, &Ok(Reply::HeldDirectory(attr(DIR, 1))), NOW);
+        ops.end(&mkdir, Some(&Reply::HeldDirectory(attr(DIR, 1))), NOW);
         assert!(!ops.may_change(DIR, US, NOW));
     }
 
@@ -649,14 +545,14 @@ mod tests {
         let rmdir = Op::Rmdir { parent: Ino::ROOT, name: name.clone() };
         assert_eq!(ops.begin(&rmdir, US, NOW), 1);
         assert_eq!(allowed(&ops), [false, false]);
-        ops.end(&rmdir, &Err(Errno::NotEmpty), NOW);
+        ops.end(&rmdir, None, NOW);
         assert_eq!(allowed(&ops), [true, true]);
 
         let mode = RenameMode::Replace;
         let out = Op::Rename(Rename { parent: DIR, name, new_parent: Ino(2), new_name, mode });
         ops.begin(&out, US, NOW);
         assert_eq!(allowed(&ops), [false, false]);
-        ops.end(&out, &Ok(Reply::Renamed { moved: vec![attr(FILE, 1)], replaced: None }), NOW);
+        ops.end(&out, Some(&Reply::Renamed { moved: vec![attr(FILE, 1)], replaced: None }), NOW);
         assert_eq!(allowed(&ops), [true, false], "others may know it there");
     }
 
@@ -675,7 +571,7 @@ mod tests {
         let op = Op::Unlink { parent: DIR, name: b"x".to_vec() };
         for _ in 0..count {
             ops.begin(&op, US, NOW);
-            ops.end(&op, &Err(Errno::NotFound), NOW);
+            ops.end(&op, None, NOW);
         }
     }
 
@@ -684,7 +580,7 @@ mod tests {
     }
 
     const DELEGATE: Op = Op::Hold { dir: DIR };
-    const DELEGATED: Result<Reply, Errno> = Ok(Reply::Held { parent: Ino::ROOT });
+    const DELEGATED: Reply = Reply::Held { parent: Ino::ROOT };
 
     #[test]
     fn an_old_directory_is_delegated_after_a_run_of_removals_and_for_those_only() {
@@ -695,7 +591,7 @@ mod tests {
         remove(&mut ops, 1);
         assert!(!asks(&mut ops, ENTRIES_PER_REMOVAL) && asks(&mut ops, 9));
         assert!(!asks(&mut ops, 9) && !ops.may_unname(DIR, &file, US, NOW));
-        ops.end(&DELEGATE, &DELEGATED, NOW);
+        ops.end(&DELEGATE, Some(&DELEGATED), NOW);
         assert!(ops.may_unname(DIR, &file, US, NOW));
         assert!(!ops.may_unname(DIR, &Attr { kind: FileKind::Directory, ..file }, US, NOW));
         assert_eq!(allowed(&ops), [false, false]);
@@ -714,12 +610,12 @@ mod tests {
         let (mut ops, empty, busy) = (DeferredOps::default(), attr(Ino(20), 1), attr(Ino(21), 1));
         remove(&mut ops, RUN_MIN);
         assert!(asks(&mut ops, 9));
-        ops.end(&DELEGATE, &DELEGATED, NOW);
+        ops.end(&DELEGATE, Some(&DELEGATED), NOW);
         assert!(!ops.is_in_removed_tree(DIR), "only files were removed");
         assert!(!ops.asks_ahead(&Attr { size: ENTRIES_PER_REMOVAL, ..empty.clone() }, US, NOW));
         assert!(ops.asks_ahead(&empty, US, NOW) && ops.asks_ahead(&busy, US, NOW));
-        ops.end(&Op::Hold { dir: empty.ino }, &Ok(Reply::Held { parent: DIR }), NOW);
-        ops.end(&Op::Hold { dir: busy.ino }, &Err(Errno::Busy), NOW);
+        ops.end(&Op::Hold { dir: empty.ino }, Some(&Reply::Held { parent: DIR }), NOW);
+        ops.end(&Op::Hold { dir: busy.ino }, None, NOW);
         assert!(!ops.is_delegated(busy.ino, US) && ops.asks_for(&attr(Ino(22), 1), US, NOW));
 
         let entry = Named { parent: DIR, name: b"x".to_vec(), ino: empty.ino };
@@ -737,14 +633,14 @@ mod tests {
         remove(&mut ops, RUN_MIN);
         assert!(asks(&mut ops, 9));
         assert!(!ops.recall(DIR) && ops.take_idle(NOW + IDLE).is_empty());
-        ops.end(&DELEGATE, &DELEGATED, NOW);
+        ops.end(&DELEGATE, Some(&DELEGATED), NOW);
         assert!(!ops.is_delegated(DIR, US) && ops.recall(DIR) && !asks(&mut ops, 9));
-        ops.end(&Op::Release { ino: DIR }, &Ok(Reply::Done), NOW);
+        ops.end(&Op::Release { ino: DIR }, Some(&Reply::Done), NOW);
         assert!(asks(&mut ops, 9));
 
-        ops.end(&DELEGATE, &Err(Errno::Busy), NOW);
+        ops.end(&DELEGATE, None, NOW);
         assert!(!ops.is_delegated(DIR, US) && ops.recall(DIR));
-        ops.end(&Op::Release { ino: DIR }, &Ok(Reply::Done), NOW);
+        ops.end(&Op::Release { ino: DIR }, Some(&Reply::Done), NOW);
         remove(&mut ops, RUN_MIN);
         assert!(!asks(&mut ops, 9), "others were there a moment ago");
     }

@@ -1,7 +1,6 @@
 //! The operations on names that can be deferred. Each applies its change to the metadata cache
 //! and queues it, or returns `None` if the caller must ask the monitors.
 
-use crate::session::change_error::ChangeError;
 use super::delegations::DeferredOps;
 use super::sender;
 use crate::file::FileState;
@@ -9,6 +8,7 @@ use crate::fs::Fs;
 use crate::fs::dirty_attrs::is_quiet;
 use crate::journal::requests::{self, Receipt, Step};
 use crate::metadata_cache::MetadataCache;
+use crate::session::change_error::ChangeError;
 use okapifs_protocol::types::acl::DEFAULT_ACL;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp};
 use okapifs_protocol::wire::deferred_ops::{DeferredOp, Named};

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::sync::{MappedMutexGuard, MutexGuard};
 
-use crate::session::change_error::ChangeError;
 use super::delegations::IDLE;
 use super::queue::ReservedInodes;
+use crate::session::change_error::ChangeError;
 use crate::session::{Session, unpack};
 use okapifs_protocol::types::{Attr, Errno, SessionId};
 use okapifs_protocol::wire::mutations::{Op, Reply};

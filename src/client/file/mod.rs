@@ -1,12 +1,12 @@
 //! The client's state for one file: its grant, its map, and its uncommitted data.
 //!
-//! [`Grant`], [`Pin`] and [`PageLease`] are independent state machines, each with a diagram. 
+//! [`Grant`], [`Pin`] and [`PageLease`] are independent state machines, each with a diagram.
 //! [`change`] guards the state, and the other files of this folder are pure.
 //!
 //! The state lock is held only briefly, and never across a wait. Use [`File::when`] to wait.
 
-pub(crate) mod dirty_attrs;
 pub(crate) mod change;
+pub(crate) mod dirty_attrs;
 pub(crate) mod grant;
 pub(crate) mod page_lease;
 pub(crate) mod pin;
@@ -20,7 +20,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use crate::session::change_error::ChangeError;
 use super::mutex::{Invariants, Mutex, rank};
 use super::rider::Rider;
 use super::session::Session;
@@ -30,12 +29,13 @@ use super::write::core::cut::Cut;
 use crate::content::extent_map::FileMap;
 use crate::content::layers::{Layers, Source};
 use crate::content::{BLOCK64, block_start, shared};
-use crate::journal::Journal;
-use crate::losses::file::FileLosses;
 use crate::file::grant::{Grant, Privileges};
 use crate::file::page_lease::PageLease;
 use crate::file::pin::Pin;
 use crate::file::tenure::Tenure;
+use crate::journal::Journal;
+use crate::losses::file::FileLosses;
+use crate::session::change_error::ChangeError;
 use crate::session::contact::GrantTerm;
 use okapifs_protocol::types::{Attr, Ino, SessionId, StripePiece, Timestamp, VolumeId};
 use okapifs_protocol::wire::lost_attrs::LostAttrs;

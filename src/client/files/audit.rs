@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::Files;
 use super::rows::HandleRow;
 use crate::file::change::FileRow;
-use crate::losses::file::Seen;
 use crate::journal::audit::Audit;
+use crate::losses::file::Seen;
 use okapifs_protocol::types::Ino;
 use okapifs_protocol::wire::encode_unbounded;
 
@@ -37,8 +37,8 @@ impl Files {
             let Seen { failures, gaps: live } = *open.seen.lock();
             audit.compare((handle, "replay_losses_seen"), replay_losses_seen, live);
             // An fsync that has nothing to report does not record the count that it has seen.
-            let [recorded, live] = [seen, failures]
-                .map(|seen| open.file.state().losses.since(seen));
+            let [recorded, live] =
+                [seen, failures].map(|seen| open.file.state().losses.since(seen));
             audit.compare((handle, "the next fsync"), recorded, live);
         }
     }

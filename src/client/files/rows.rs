@@ -6,9 +6,9 @@ use bincode::{Decode, Encode};
 
 use super::{CREATION, Files, OpenFile};
 use crate::file::change::FileRow;
-use crate::losses::file::{FileLosses, Seen};
 use crate::fs::args::{Handle, OpenMode};
 use crate::journal::{Journal, tables};
+use crate::losses::file::{FileLosses, Seen};
 use crate::snapshot_dir::SnapshotDirs;
 use okapifs_protocol::types::Ino;
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::TryFutureExt;
 
-use crate::session::change_error::ChangeError;
 use super::prepare::{Preparation, prepare};
 use super::{Fs, Seen, SetAttr};
 use crate::file::grant::Grant;
@@ -16,8 +15,9 @@ use crate::file::{File, FileState};
 use crate::grants::Use;
 use crate::journal::requests::Step;
 use crate::journal::{JournaledMap, Row};
-use crate::mutex::Mutex;
 use crate::losses::{Effect, Name};
+use crate::mutex::Mutex;
+use crate::session::change_error::ChangeError;
 use crate::session::unpack;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
 use okapifs_protocol::wire::mutations::{AttrChanges, Op, Reply};
@@ -219,7 +219,12 @@ impl Fs {
         self.session.change(Effect::Adds(names), attempt).await
     }
 
-    async fn change_inode_in(&self, session: SessionId, ino: Ino, op: &Op) -> Result<Attr, ChangeError> {
+    async fn change_inode_in(
+        &self,
+        session: SessionId,
+        ino: Ino,
+        op: &Op,
+    ) -> Result<Attr, ChangeError> {
         if let Some(attr) = self.changed_earlier(Step::Inode).await {
             return Ok(attr);
         }

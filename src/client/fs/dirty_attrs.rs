@@ -4,12 +4,12 @@
 //! [`dirty_attrs`](crate::file::dirty_attrs) and
 //! [`deferred_ops`](crate::deferred_ops) explain why and when.
 
-use crate::session::change_error::ChangeError;
 use super::Fs;
 use crate::file::dirty_attrs::merged;
 use crate::file::grant::Grant;
 use crate::file::{File, FileState};
 use crate::journal::requests;
+use crate::session::change_error::ChangeError;
 use okapifs_protocol::types::limits::CAPABILITY;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
 use okapifs_protocol::wire::lost_attrs::SPECIAL_BITS;

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::{Fs, Handle, OpenMode};
 use crate::deferred_ops::delegations::DeferredOps;
-use crate::file::grant::Grant;
 use crate::file::File;
+use crate::file::grant::Grant;
 use crate::files::{OpenFile, Reading};
 use crate::losses::Call;
 use crate::losses::file::{FileCall, Seen};

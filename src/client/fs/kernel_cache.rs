@@ -65,8 +65,7 @@ impl Fs {
         write: impl Future<Output = T>,
     ) -> T {
         let file = self.files.get(ino);
-        let (had_grant, answered) =
-            (file.state().may_use(), file.reads[1].load(Ordering::SeqCst));
+        let (had_grant, answered) = (file.state().may_use(), file.reads[1].load(Ordering::SeqCst));
         let written = write.await;
         if !had_grant && file.reads[0].load(Ordering::SeqCst) > answered {
             self.session.leases.drop_later(ino, vec![pages]);

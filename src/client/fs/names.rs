@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::session::change_error::ChangeError;
 use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
 use crate::file::File;
 use crate::files::{CREATION, Unlinking};
 use crate::journal::requests::{self, Step};
 use crate::locks::wal::Database;
-use crate::rider::Rider;
 use crate::losses::{Effect, Name};
+use crate::rider::Rider;
+use crate::session::change_error::ChangeError;
 use crate::session::{unpack, wrong_reply};
 use okapifs_protocol::types::limits::NAME_MAX;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId};
@@ -276,7 +276,11 @@ impl Fs {
         }
     }
 
-    async fn send_rename(&self, session: SessionId, rename: Rename) -> Result<Vec<Ino>, ChangeError> {
+    async fn send_rename(
+        &self,
+        session: SessionId,
+        rename: Rename,
+    ) -> Result<Vec<Ino>, ChangeError> {
         let _losing = match rename.mode.replaces() {
             true => self.keep_what_is_open(rename.new_parent, &rename.new_name).await?,
             false => None,

@@ -12,8 +12,8 @@ use crate::content::layers::Source;
 use crate::content::{BLOCK64, block_start};
 use crate::file::{File, FileState};
 use crate::journal::requests::{Receipt, Step, without_receipts};
-use crate::session::change_error::ChangeError;
 use crate::losses::Effect;
+use crate::session::change_error::ChangeError;
 use crate::session::unpack;
 use okapifs_protocol::types::limits::FILE_BYTES_MAX;
 use okapifs_protocol::types::{Attr, Errno, Ino, SessionId, Timestamp, VolumeId};
@@ -395,7 +395,11 @@ impl Fs {
 
     /// Gives a file a new data version, mtime and ctime, by punching one block beyond its end. The
     /// caller holds the file's `order` lock and grant.
-    pub(super) async fn touch(&self, session: SessionId, file: &Arc<File>) -> Result<(), ChangeError> {
+    pub(super) async fn touch(
+        &self,
+        session: SessionId,
+        file: &Arc<File>,
+    ) -> Result<(), ChangeError> {
         let first = file.state().granted_size()?.next_multiple_of(BLOCK64);
         self.settle(file).await;
         self.punch_blocks(session, file, first..first + BLOCK64).await

@@ -66,48 +66,11 @@ tables! {
 
 impl InFlight {
     /// Returns true for a background mutation whose reply changes no row except its slot.
-    #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub(crate) fn affects_no_rows(&self) -> bool {
-        match self.op {
-            Op::ReturnLocks { .. }
-            | Op::Reclaim { .. }
-            | Op::ReturnInodes
-            | Op::Accessed { .. } => true,
-            Op::Create(_)
-            | Op::TmpFile(_)
-            | Op::Link { .. }
-            | Op::Unlink { .. }
-            | Op::Rmdir { .. }
-            | Op::Rename(_)
-            | Op::SetAttr { .. }
-            | Op::SetOwner { .. }
-            | Op::Truncate { .. }
-            | Op::Punch { .. }
-            | Op::Clone(_)
-            | Op::SetXattr { .. }
-            | Op::RemoveXattr { .. }
-            | Op::Commit(_)
-            | Op::Relocate(_)
-            | Op::Acquire { .. }
-            | Op::Release { .. }
-            | Op::SetMd5 { .. }
-            | Op::Reserve(_)
-            | Op::Lock(_)
-            | Op::LeaseInodes
-            | Op::LeaseStripes { .. }
-            | Op::CloseStripes { .. }
-            | Op::CloneAsOf { .. }
-            | Op::SetHeld(_)
-            | Op::Steps(_)
-            | Op::Redo(_)
-            | Op::Hold { .. }
-            | Op::Cancel
-            | Op::RedoAttrs(_)
-            | Op::CloneVersion { .. }
-            | Op::HoldLocks { .. }
-            | Op::ReserveInodes { .. }
-            | Op::HoldAttrs { .. } => false,
-        }
+        matches!(
+            self.op,
+            Op::ReturnLocks { .. } | Op::Reclaim { .. } | Op::ReturnInodes | Op::Accessed { .. }
+        )
     }
 
     /// Returns the mutation that settles this one after its process has died.

@@ -36,9 +36,9 @@ use crate::files::Files;
 use crate::fs::args::Handle;
 use crate::journal::{JournaledMap, tables};
 use crate::locks::mirror::OwnLocks;
+use crate::losses::Name;
 use crate::mutex::{Mutex, rank};
 use crate::session::Session;
-use crate::losses::Name;
 use okapifs_protocol::types::{
     Conflict, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
 };

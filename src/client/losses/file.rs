@@ -80,7 +80,8 @@ impl FileLosses {
             FileCall::Close(seen) => seen.failures,
             FileCall::Fsync(seen) => std::mem::replace(&mut seen.failures, count),
         };
-        let report = |_: &Errno| self.failures.last = last.map(|it| Failure { is_reported: true, ..it });
+        let report =
+            |_: &Errno| self.failures.last = last.map(|it| Failure { is_reported: true, ..it });
         last.filter(|_| seen < count).map_or(Ok(()), |it| Err(it.errno)).inspect_err(report)
     }
 
@@ -171,7 +172,10 @@ mod tests {
         losses.record(Errno::NoSpace, DataVersion(1), true);
         assert_eq!([(); 2].map(|()| losses.must_fail(FileCall::Write(&mut seen))), [FAILS, Ok(())]);
         assert_eq!([1, 2].map(|dv| losses.may_replace(1, DataVersion(dv))), [FAILS, Ok(())]);
-        assert_eq!([(); 2].map(|()| losses.must_fail(FileCall::SyncOfMount)), [Err(Errno::Io), Ok(())]);
+        assert_eq!(
+            [(); 2].map(|()| losses.must_fail(FileCall::SyncOfMount)),
+            [Err(Errno::Io), Ok(())]
+        );
         assert_eq!([(); 2].map(|()| losses.must_fail(FileCall::Close(&seen))), [FAILS, FAILS]);
         assert_eq!([(); 2].map(|()| losses.must_fail(FileCall::Fsync(&mut seen))), [FAILS, Ok(())]);
         assert_eq!(losses.must_fail(FileCall::Close(&seen)), Ok(()));

@@ -180,7 +180,9 @@ impl Ledger {
                 if let Some(parent) = op.parent() {
                     self.refusals.names.extend(op.new_name().map(|name| (parent, name.to_vec())));
                     let made = op.made().filter(|new| new.kind == FileKind::Directory);
-                    self.refusals.directories.extend(made.map(|new| new.ino).into_iter().chain([parent]));
+                    self.refusals
+                        .directories
+                        .extend(made.map(|new| new.ino).into_iter().chain([parent]));
                     self.reports.has_other_loss = true;
                 }
             }
@@ -223,7 +225,9 @@ impl Ledger {
     /// Decides whether a call fails, and notes what it has reported.
     pub(crate) fn must_fail(&mut self, call: Call<'_>) -> bool {
         match call {
-            Call::Change { effect: Effect::Adds(_), since, .. } if self.has_lost_since(since) => true,
+            Call::Change { effect: Effect::Adds(_), since, .. } if self.has_lost_since(since) => {
+                true
+            }
             Call::Change { effect: Effect::Adds(names), .. } => {
                 // The name is no longer protected, because its program knows that it was gone.
                 self.take_names(names);
@@ -237,7 +241,8 @@ impl Ledger {
             }
             Call::SyncOfMount => {
                 self.end_guard();
-                let Reports { lost, refused, has_other_loss, .. } = std::mem::take(&mut self.reports);
+                let Reports { lost, refused, has_other_loss, .. } =
+                    std::mem::take(&mut self.reports);
                 has_other_loss || !lost.is_empty() || !refused.is_empty()
             }
         }
@@ -291,7 +296,11 @@ mod tests {
         let entry = Named { parent: DIR, name: b"job".to_vec(), ino: FILE };
         let new_name = b"job.taken".to_vec();
         let mut losses = Ledger::default();
-        losses.record(Loss::Name(&DeferredOp::Rename { entry, new_name, time: Timestamp::default() }));
+        losses.record(Loss::Name(&DeferredOp::Rename {
+            entry,
+            new_name,
+            time: Timestamp::default(),
+        }));
         losses
     }
 
@@ -335,7 +344,10 @@ mod tests {
         let mut losses = Ledger::default();
         for start in [0, 100] {
             losses.record(Loss::File(FILE));
-            assert_eq!([(); 2].map(|()| losses.must_fail(Call::SyncOfDirectory(DIR))), [true, false]);
+            assert_eq!(
+                [(); 2].map(|()| losses.must_fail(Call::SyncOfDirectory(DIR))),
+                [true, false]
+            );
             assert!(refuses(&mut losses, "a", start) && !refuses(&mut losses, "b", start + 10));
         }
         losses.discarded(FILE);

@@ -58,47 +58,7 @@ pub(super) fn names_left<'a>(
                 _ => Vec::new(),
             }
         }
-        (
-            Op::Create(_)
-            | Op::TmpFile(_)
-            | Op::Link { .. }
-            | Op::Unlink { .. }
-            | Op::Rmdir { .. }
-            | Op::Rename(_)
-            | Op::SetAttr { .. }
-            | Op::SetOwner { .. }
-            | Op::Accessed { .. }
-            | Op::Truncate { .. }
-            | Op::Punch { .. }
-            | Op::Clone(_)
-            | Op::SetXattr { .. }
-            | Op::RemoveXattr { .. }
-            | Op::Commit(_)
-            | Op::Relocate(_)
-            | Op::Acquire { .. }
-            | Op::Release { .. }
-            | Op::SetMd5 { .. }
-            | Op::Reserve(_)
-            | Op::Lock(_)
-            | Op::LeaseInodes
-            | Op::LeaseStripes { .. }
-            | Op::CloseStripes { .. }
-            | Op::CloneAsOf { .. }
-            | Op::SetHeld(_)
-            | Op::Steps(_)
-            | Op::Redo(_)
-            | Op::Hold { .. }
-            | Op::Cancel
-            | Op::RedoAttrs(_)
-            | Op::CloneVersion { .. }
-            | Op::HoldLocks { .. }
-            | Op::ReturnLocks { .. }
-            | Op::Reclaim { .. }
-            | Op::ReserveInodes { .. }
-            | Op::ReturnInodes
-            | Op::HoldAttrs { .. },
-            _,
-        ) => Vec::new(),
+        _ => Vec::new(),
     }
 }
 

@@ -17,51 +17,11 @@ pub(crate) struct Unanswered(Vec<Subject>);
 impl Unanswered {
     /// Returns the subjects to pass to [`Self::end`]. Changes under a grant have none, because
     /// other mounts wait for the grant.
-    #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub(crate) fn begin(&mut self, ops: &[Op]) -> Vec<Subject> {
         let mut subjects: Vec<Subject> = Vec::new();
         for op in ops {
             subjects.extend(op.names().into_iter().map(|(dir, name)| (dir, Some(name.to_vec()))));
-            match op {
-                Op::SetAttr { ino, .. }
-                | Op::SetOwner { ino, .. }
-                | Op::SetXattr { ino, .. }
-                | Op::RemoveXattr { ino, .. }
-                | Op::Link { ino, .. } => subjects.push((*ino, None)),
-                Op::Create(_)
-                | Op::TmpFile(_)
-                | Op::Unlink { .. }
-                | Op::Rmdir { .. }
-                | Op::Rename(_)
-                | Op::Accessed { .. }
-                | Op::Truncate { .. }
-                | Op::Punch { .. }
-                | Op::Clone(_)
-                | Op::Commit(_)
-                | Op::Relocate(_)
-                | Op::Acquire { .. }
-                | Op::Release { .. }
-                | Op::SetMd5 { .. }
-                | Op::Reserve(_)
-                | Op::Lock(_)
-                | Op::LeaseInodes
-                | Op::LeaseStripes { .. }
-                | Op::CloseStripes { .. }
-                | Op::CloneAsOf { .. }
-                | Op::SetHeld(_)
-                | Op::Steps(_)
-                | Op::Redo(_)
-                | Op::Hold { .. }
-                | Op::Cancel
-                | Op::RedoAttrs(_)
-                | Op::CloneVersion { .. }
-                | Op::HoldLocks { .. }
-                | Op::ReturnLocks { .. }
-                | Op::Reclaim { .. }
-                | Op::ReserveInodes { .. }
-                | Op::ReturnInodes
-                | Op::HoldAttrs { .. } => {}
-            }
+            subjects.extend(op.changed_without_grant().map(|ino| (ino, None)));
         }
         self.0.extend_from_slice(&subjects);
         subjects

@@ -31,8 +31,7 @@ impl Reconnector {
             self.flusher.drop_replay(&file);
             return Outcome::Applied;
         }
-        let is_held =
-            file.state().grant.replay().is_some_and(|it| it.held_by == Some(session));
+        let is_held = file.state().grant.replay().is_some_and(|it| it.held_by == Some(session));
         if let Some(skip) = skip {
             if is_held {
                 self.release(session, ino).await;

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
-use crate::losses::Loss;
 use super::Reconnector;
 use crate::journal::{JournaledMap, tables};
 use crate::locks::history::PlainLock;
 use crate::locks::mirror::BORROWER;
+use crate::losses::Loss;
 use crate::reconnect::replay_plan::Plan;
 use crate::session::unpack;
 use okapifs_protocol::types::{Ino, LockMode, LockRequest, SessionId};

@@ -5,8 +5,8 @@
 
 use std::fmt::Display;
 
-use crate::losses::Loss;
 use super::{Outcome, Reconnector};
+use crate::losses::Loss;
 use crate::reconnect::replay_plan::Skip;
 use crate::session::change_error::ChangeError;
 use crate::session::wrong_reply;

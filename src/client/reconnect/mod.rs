@@ -26,7 +26,6 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use self::replay_plan::{Change, Item, Plan, Skip};
-use crate::losses::Loss;
 use super::deferred_ops::delegations::Unsaved;
 use super::file::File;
 use super::files::Files;
@@ -35,6 +34,7 @@ use super::locks::Locks;
 use super::mutex::{Mutex, rank};
 use super::session::Session;
 use super::write::flusher::Flusher;
+use crate::losses::Loss;
 use okapifs_protocol::types::SessionId;
 use okapifs_protocol::wire::queries::Query;
 use okapifs_runtime::sometimes;

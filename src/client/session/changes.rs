@@ -16,9 +16,9 @@ use super::{Session, unexpected};
 use crate::deferred_ops::delegations::DeferredSeq;
 use crate::journal::requests::{self, Receipt, Step};
 use crate::leases::Asking;
+use crate::losses::{Call, Effect};
 use crate::rider::{Replies, Rider};
 use crate::session::change_error::ChangeError;
-use crate::losses::{Call, Effect};
 use crate::session::slots::{self, Taken};
 use crate::snapshot_dir;
 use okapifs_protocol::types::{Attr, Errno, SessionId};
@@ -92,7 +92,11 @@ impl Session {
         self.when(|contact| !contact.is_reconnecting()).await.session()
     }
 
-    pub async fn mutate(self: &Arc<Self>, session: SessionId, op: Op) -> Result<Reply, ChangeError> {
+    pub async fn mutate(
+        self: &Arc<Self>,
+        session: SessionId,
+        op: Op,
+    ) -> Result<Reply, ChangeError> {
         let mut replies = self.mutate_all(session, vec![op]).await;
         replies.pop().unwrap_or(Err(ChangeError::IN_DOUBT))
     }
@@ -178,7 +182,7 @@ impl Session {
         };
         let (ops, replies) = if let Some(replies) = carried {
             (ops, replies)
-        } else if follows_loss && !ops.iter().all(Op::gives_back) {
+        } else if follows_loss && !ops.iter().all(|op| op.properties().gives_back) {
             let replies = vec![Err(refused_after_loss().into()); ops.len()];
             (ops, replies)
         } else {
@@ -235,11 +239,13 @@ impl Session {
             Err(errno) => return (ops, vec![Err(errno.into()); count]),
         };
         // Leasing stripe ids may use the reserved slots too, because commits need those ids.
-        let gives_back = |op: &Op| op.gives_back() || matches!(op, Op::LeaseStripes { .. });
+        let gives_back =
+            |op: &Op| op.properties().gives_back || matches!(op, Op::LeaseStripes { .. });
         let Some(taken) = self.take_slots(session, count, ops.iter().any(gives_back)).await else {
             self.when(|contact| !contact.is_forgetting()).await;
             // A revoked mount gets no new session in which to try again.
-            let error = if self.id() == session { ChangeError::GONE } else { ChangeError::TryAgain };
+            let error =
+                if self.id() == session { ChangeError::GONE } else { ChangeError::TryAgain };
             return (ops, vec![Err(error); count]);
         };
         self.journal.sending(&taken, &ops);
@@ -323,7 +329,8 @@ impl Session {
                 _ => return None,
             }
         };
-        let outcome = |stored: Option<Result<Reply, Errno>>| Ok(stored.ok_or(ChangeError::TryAgain)??);
+        let outcome =
+            |stored: Option<Result<Reply, Errno>>| Ok(stored.ok_or(ChangeError::TryAgain)??);
         Some(replies.into_iter().map(outcome).collect())
     }
 
@@ -342,50 +349,9 @@ impl Session {
     }
 }
 
-/// Returns true if a request may be chained behind deferred operations. It must be small, and must
-/// contain no name, because waiting for a key would hold up the whole queue.
-#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+/// Returns true if a request may be chained behind deferred operations.
 fn follows_deferred_ops(ops: &[Op], coupling: Coupling) -> bool {
-    match ops[0] {
-        Op::SetAttr { .. }
-        | Op::SetOwner { .. }
-        | Op::Clone(_)
-        | Op::CloneAsOf { .. }
-        | Op::CloneVersion { .. } => ops.len() == 1 || coupling == Coupling::Chain,
-        Op::Create(_)
-        | Op::TmpFile(_)
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::Rename(_)
-        | Op::Accessed { .. }
-        | Op::Truncate { .. }
-        | Op::Punch { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Commit(_)
-        | Op::Relocate(_)
-        | Op::Acquire { .. }
-        | Op::Release { .. }
-        | Op::SetMd5 { .. }
-        | Op::Reserve(_)
-        | Op::Lock(_)
-        | Op::LeaseInodes
-        | Op::LeaseStripes { .. }
-        | Op::CloseStripes { .. }
-        | Op::SetHeld(_)
-        | Op::Steps(_)
-        | Op::Redo(_)
-        | Op::Hold { .. }
-        | Op::Cancel
-        | Op::RedoAttrs(_)
-        | Op::HoldLocks { .. }
-        | Op::ReturnLocks { .. }
-        | Op::Reclaim { .. }
-        | Op::ReserveInodes { .. }
-        | Op::ReturnInodes
-        | Op::HoldAttrs { .. } => false,
-    }
+    ops[0].properties().may_ride && (ops.len() == 1 || coupling == Coupling::Chain)
 }
 
 /// The monitors' own refusals are final.

@@ -32,7 +32,7 @@ impl Session {
         }
         let mut keys = NameKeys::default();
         for op in ops {
-            for create in creations(op) {
+            for create in op.creations() {
                 self.find_name_key(&mut keys, create.parent, None).await?;
                 // The monitors do not know the new inode yet, so it inherits its parent's key.
                 let inherited = keys.0[&create.parent].clone();
@@ -148,50 +148,6 @@ impl Session {
             Some(Err(Errno::Stale)) => Ok(None),
             other => Err(other.and_then(Result::err).unwrap_or(Errno::Io)),
         }
-    }
-}
-
-#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
-fn creations(op: &Op) -> Vec<&Create> {
-    match op {
-        Op::Create(create) => vec![create],
-        Op::TmpFile(_)
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::Rename(_)
-        | Op::SetAttr { .. }
-        | Op::SetOwner { .. }
-        | Op::Accessed { .. }
-        | Op::Truncate { .. }
-        | Op::Punch { .. }
-        | Op::Clone(_)
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Commit(_)
-        | Op::Relocate(_)
-        | Op::Acquire { .. }
-        | Op::Release { .. }
-        | Op::SetMd5 { .. }
-        | Op::Reserve(_)
-        | Op::Lock(_)
-        | Op::LeaseInodes
-        | Op::LeaseStripes { .. }
-        | Op::CloseStripes { .. }
-        | Op::CloneAsOf { .. }
-        | Op::SetHeld(_)
-        | Op::Steps(_)
-        | Op::Redo(_)
-        | Op::Hold { .. }
-        | Op::Cancel
-        | Op::RedoAttrs(_)
-        | Op::CloneVersion { .. }
-        | Op::HoldLocks { .. }
-        | Op::ReturnLocks { .. }
-        | Op::Reclaim { .. }
-        | Op::ReserveInodes { .. }
-        | Op::ReturnInodes
-        | Op::HoldAttrs { .. } => op.deferred_ops().iter().filter_map(DeferredOp::made).collect(),
     }
 }
 

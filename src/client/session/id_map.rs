@@ -145,10 +145,7 @@ impl IdMap {
     }
 
     /// Translates the replies to changes to local IDs.
-    pub(crate) fn replies<E>(
-        &self,
-        mut replies: Vec<Result<Reply, E>>,
-    ) -> Vec<Result<Reply, E>> {
+    pub(crate) fn replies<E>(&self, mut replies: Vec<Result<Reply, E>>) -> Vec<Result<Reply, E>> {
         for reply in replies.iter_mut().flatten() {
             match reply {
                 Reply::Inode(attr) | Reply::HeldDirectory(attr) | Reply::HeldUnderQuota(attr) => {

@@ -40,7 +40,6 @@ pub(crate) use self::handover::Frozen;
 pub use self::handover::SessionRow;
 use self::id_map::IdMap;
 use self::ids::Ids;
-use crate::losses::Ledger;
 use self::slots::Slots;
 use super::deferred_ops::queue::DeferredQueue;
 use super::journal::Journal;
@@ -50,6 +49,7 @@ use super::mutex::{Mutex, RwLock, rank};
 use super::net::link::Monitors;
 use super::net::tickets::Tickets;
 use super::snapshot_dir::SnapshotDirs;
+use crate::losses::Ledger;
 use okapifs_protocol::types::timing::IDLE_RENEWAL_INTERVAL;
 use okapifs_protocol::types::{
     ClusterId, Errno, Incarnation, PlacementMap, RoomKind, ServerId, SessionId, Timestamp, VolumeId,

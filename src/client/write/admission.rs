@@ -121,7 +121,10 @@ impl Flusher {
     /// # Errors
     ///
     /// [`Errno::NoSpace`] when the cluster is full, [`Errno::OverQuota`] when the volume is.
-    pub(crate) async fn wait_for_capacity(&self, demand: Demand) -> Result<Option<Earmark>, ChangeError> {
+    pub(crate) async fn wait_for_capacity(
+        &self,
+        demand: Demand,
+    ) -> Result<Option<Earmark>, ChangeError> {
         let Demand { volume, bytes, .. } = demand;
         let mut full_since = None;
         loop {

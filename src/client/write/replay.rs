@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::losses::Loss;
 use super::core::commit_queue::FreezeSeq;
 use super::core::replay::{DIRTY, Replay};
 use super::flusher::Flusher;
 use super::freeze::Frozen;
+use crate::losses::Loss;
 
 use crate::file::{File, FileState};
 use okapifs_protocol::types::{Errno, Ino};

@@ -147,52 +147,11 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
 }
 
 /// Returns the directories whose entries an operation refers to.
-#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub fn directories(op: &Op) -> Vec<Ino> {
-    match op {
-        Op::Create(create) => vec![create.parent],
-        Op::Steps(_) | Op::Redo(_) => {
-            let mut parents: Vec<Ino> =
-                op.deferred_ops().iter().filter_map(DeferredOp::parent).collect();
-            parents.dedup();
-            parents
-        }
-        Op::Link { parent, .. } | Op::Unlink { parent, .. } | Op::Rmdir { parent, .. } => {
-            vec![*parent]
-        }
-        Op::Rename(rename) => vec![rename.parent, rename.new_parent],
-        Op::TmpFile(_)
-        | Op::SetAttr { .. }
-        | Op::SetOwner { .. }
-        | Op::Accessed { .. }
-        | Op::Truncate { .. }
-        | Op::Punch { .. }
-        | Op::Clone(_)
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Commit(_)
-        | Op::Relocate(_)
-        | Op::Acquire { .. }
-        | Op::Release { .. }
-        | Op::SetMd5 { .. }
-        | Op::Reserve(_)
-        | Op::Lock(_)
-        | Op::LeaseInodes
-        | Op::LeaseStripes { .. }
-        | Op::CloseStripes { .. }
-        | Op::CloneAsOf { .. }
-        | Op::SetHeld(_)
-        | Op::Hold { .. }
-        | Op::Cancel
-        | Op::RedoAttrs(_)
-        | Op::CloneVersion { .. }
-        | Op::HoldLocks { .. }
-        | Op::ReturnLocks { .. }
-        | Op::Reclaim { .. }
-        | Op::ReserveInodes { .. }
-        | Op::ReturnInodes
-        | Op::HoldAttrs { .. } => Vec::new(),
-    }
+    let mut parents: Vec<Ino> = op.deferred_ops().iter().filter_map(DeferredOp::parent).collect();
+    parents.dedup();
+    parents.extend(op.names().into_iter().map(|(dir, _)| dir));
+    parents
 }
 
 /// Returns the inodes that no other session may hold when the operation is applied.
@@ -202,7 +161,7 @@ pub fn directories(op: &Op) -> Vec<Ino> {
 /// version.
 pub(crate) fn touched_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     let mut touched = touched_itself(read, op)?;
-    if !matches!(op, Op::Create(_)) && !op.removes_name() {
+    if !matches!(op, Op::Create(_)) && !op.properties().removes_name {
         return guarded(read, touched);
     }
     // The delegation of a directory begins to cover a file when its last name is left there, and
@@ -358,56 +317,9 @@ pub(crate) fn moved_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreErr
     Ok(moved)
 }
 
-/// Returns true if the operation must wait until all sessions have attached to a new leader,
-/// because it changes state that clients may cache under leases that the leader does not know about
-/// yet. Exclusive grants are known from the start.
-#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
-pub(crate) fn waits_for_grace(op: &Op) -> bool {
-    match op {
-        Op::Steps(_) => left_by_deferred(op).next().is_some(),
-        Op::Create(_)
-        | Op::Redo(_)
-        | Op::Hold { .. }
-        | Op::HoldAttrs { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::Rename(_)
-        | Op::SetAttr { .. }
-        | Op::SetOwner { .. }
-        | Op::RedoAttrs(_)
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Acquire { .. } => true,
-        Op::TmpFile(_)
-        | Op::Accessed { .. }
-        | Op::Truncate { .. }
-        | Op::Punch { .. }
-        | Op::Clone(_)
-        | Op::CloneAsOf { .. }
-        | Op::CloneVersion { .. }
-        | Op::Commit(_)
-        | Op::SetHeld(_)
-        | Op::Relocate(_)
-        | Op::Release { .. }
-        | Op::SetMd5 { .. }
-        | Op::Reserve(_)
-        | Op::ReturnInodes
-        | Op::ReserveInodes { .. }
-        | Op::Lock(_)
-        | Op::HoldLocks { .. }
-        | Op::ReturnLocks { .. }
-        | Op::Reclaim { .. }
-        | Op::LeaseInodes
-        | Op::LeaseStripes { .. }
-        | Op::Cancel
-        | Op::CloseStripes { .. } => false,
-    }
-}
-
 /// Returns true if the operation removes or renames a directory entry.
 pub(crate) fn names_anything(op: &Op) -> bool {
-    op.removes_name() || left_by_deferred(op).next().is_some()
+    op.properties().removes_name || left_by_deferred(op).next().is_some()
 }
 
 /// Returns the inodes that lose a name if the operation succeeds.

@@ -95,7 +95,7 @@ pub(super) fn set(
 /// Returns true if the operation changes anything that snapshots show, and some volume gets
 /// automatic snapshots.
 pub(super) fn may_mark(read: &dyn Read, op: &Op) -> Result<bool, StoreError> {
-    Ok(changes_what_is_shown(op)
+    Ok(op.properties().is_history
         && (last(read, &keys::all::<History>())?.is_some()
             || last(read, &keys::all::<Protection>())?.is_some()))
 }
@@ -133,50 +133,6 @@ fn mark_volume(txn: &mut Txn<'_>, at: At, volume: VolumeId) -> Result<(), StoreE
         snapshots::insert(txn, at, SnapshotId { volume, op }, name)?;
     }
     Ok(())
-}
-
-#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
-fn changes_what_is_shown(op: &Op) -> bool {
-    match op {
-        Op::Create(_)
-        | Op::Steps(_)
-        | Op::Redo(_)
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::Rename(_)
-        | Op::SetAttr { .. }
-        | Op::SetOwner { .. }
-        | Op::RedoAttrs(_)
-        | Op::SetHeld(_)
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Truncate { .. }
-        | Op::Punch { .. }
-        | Op::Clone(_)
-        | Op::CloneAsOf { .. }
-        | Op::CloneVersion { .. }
-        | Op::Commit(_) => true,
-        Op::TmpFile(_)
-        | Op::Accessed { .. }
-        | Op::Relocate(_)
-        | Op::Acquire { .. }
-        | Op::Release { .. }
-        | Op::SetMd5 { .. }
-        | Op::Reserve(_)
-        | Op::Lock(_)
-        | Op::LeaseInodes
-        | Op::LeaseStripes { .. }
-        | Op::CloseStripes { .. }
-        | Op::Hold { .. }
-        | Op::Cancel
-        | Op::HoldLocks { .. }
-        | Op::ReturnLocks { .. }
-        | Op::Reclaim { .. }
-        | Op::ReserveInodes { .. }
-        | Op::ReturnInodes
-        | Op::HoldAttrs { .. } => false,
-    }
 }
 
 /// Returns why a snapshot name is invalid. Snapshot names become directory names, and names that

@@ -267,7 +267,9 @@ async fn pass_back(connections: Arc<Connections>, mut told: mpsc::UnboundedRecei
 /// that its caller is alive.
 fn gives_back(request: &Call) -> bool {
     match request {
-        Call::Mutate { mutations, .. } => mutations.iter().any(|mutation| mutation.op.gives_back()),
+        Call::Mutate { mutations, .. } => {
+            mutations.iter().any(|mutation| mutation.op.properties().gives_back)
+        }
         Call::Attach(_)
         | Call::Reattach { .. }
         | Call::CloseSession(_)

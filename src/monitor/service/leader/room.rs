@@ -39,56 +39,7 @@ pub(crate) fn is_short(me: MonitorId, group: &Group) -> bool {
 pub(crate) fn refusal(read: &dyn Read, op: &Op) -> Result<Option<Errno>, StoreError> {
     // A mount that gets no delegation of a directory asks for each change instead.
     let errno = if op.wanted_directory().is_some() { Errno::Busy } else { Errno::NoSpace };
-    Ok((grows(op) || query::adds_to_protected(read, op)?).then_some(errno))
-}
-
-/// Returns true if an operation adds names, attributes or extents.
-///
-/// A plain rename removes as much as it adds. A punch or truncate may split an extent, but also
-/// frees space. Locks are few and temporary. Deferred operations and their replays have already
-/// succeeded for their programs, so their directories are recalled instead.
-#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
-fn grows(op: &Op) -> bool {
-    match op {
-        Op::Create(_)
-        | Op::TmpFile(_)
-        | Op::Link { .. }
-        | Op::Clone(_)
-        | Op::CloneAsOf { .. }
-        | Op::CloneVersion { .. }
-        | Op::SetXattr { .. }
-        | Op::Commit(_)
-        | Op::Relocate(_) => true,
-        Op::Rename(rename) => rename.whiteout().is_some(),
-        Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::SetAttr { .. }
-        | Op::SetOwner { .. }
-        | Op::RedoAttrs(_)
-        | Op::SetHeld(_)
-        | Op::Steps(_)
-        | Op::Redo(_)
-        | Op::Hold { .. }
-        | Op::HoldAttrs { .. }
-        | Op::ReserveInodes { .. }
-        | Op::ReturnInodes
-        | Op::Accessed { .. }
-        | Op::Truncate { .. }
-        | Op::Punch { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Acquire { .. }
-        | Op::Release { .. }
-        | Op::SetMd5 { .. }
-        | Op::Reserve(_)
-        | Op::Lock(_)
-        | Op::HoldLocks { .. }
-        | Op::ReturnLocks { .. }
-        | Op::Reclaim { .. }
-        | Op::LeaseInodes
-        | Op::LeaseStripes { .. }
-        | Op::Cancel
-        | Op::CloseStripes { .. } => false,
-    }
+    Ok((op.properties().grows || query::adds_to_protected(read, op)?).then_some(errno))
 }
 
 #[cfg(test)]

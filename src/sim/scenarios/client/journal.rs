@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 
-use okapifs_client::losses::Loss;
 use super::harness::{Client, content, until};
 use super::locks::posix;
 use super::tap::{Stage, is_commit, ops};
 use okapifs_client::journal::Table;
 use okapifs_client::journal::audit::Audit;
+use okapifs_client::losses::Loss;
 use okapifs_protocol::types::LockMode::Exclusive;
 use okapifs_protocol::wire::metadata::Request;
 use okapifs_protocol::wire::mutations::{Op, XattrMode};

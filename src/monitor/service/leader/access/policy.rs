@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::namespace::{query, records};
 use crate::service::leader::clients::recall::GRANT_SCAN_INTERVAL;
 use crate::service::leader::state::policy::{
-    Restriction, Writers, changes, finishes_with_grant, serves_grant,
+    Restriction, Writers, finishes_with_grant, serves_grant,
 };
 use crate::service::leader::{Leadership, State};
 use crate::store::StoreError;
@@ -53,7 +53,7 @@ impl Leadership {
         let is_read_only = self.is_read_only.load(Ordering::Relaxed)
             || self.is_stopped(session)? && !finishes_with_grant(session, op, &*self.store)?;
         // Without the grant, a write fails at once and not only when it is committed.
-        if is_read_only && (changes(op) || matches!(op, Op::Acquire { .. })) {
+        if is_read_only && (op.properties().changes || matches!(op, Op::Acquire { .. })) {
             return Ok(Some(Errno::ReadOnly));
         }
         let restriction = self.state.lock().restricted.get(&session).cloned();

@@ -89,7 +89,7 @@ impl Leadership {
 
     /// Keeps a session that gives something back from counting as stuck.
     pub(super) fn note_progress(&self, session: SessionId, mutations: &[Mutation]) {
-        if mutations.iter().any(|mutation| mutation.op.gives_back()) {
+        if mutations.iter().any(|mutation| mutation.op.properties().gives_back) {
             self.state.lock().sessions.progressed(session, self.clock.monotonic());
         }
     }
@@ -275,7 +275,6 @@ impl Leadership {
     }
 
     /// Wakes the tasks and waiters that an applied change may have unblocked.
-    #[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     fn after(&self, session: SessionId, op: &Op, answer: &Result<Reply, Errno>) {
         let is_done = answer.is_ok();
         if matches!(answer, Ok(Reply::Removed(_) | Reply::Renamed { replaced: Some(_), .. }))
@@ -307,38 +306,7 @@ impl Leadership {
                     self.state.lock().servers.committed(&commit.stripe);
                 }
             }
-            Op::Create(_)
-            | Op::TmpFile(_)
-            | Op::Link { .. }
-            | Op::Unlink { .. }
-            | Op::Rmdir { .. }
-            | Op::Rename(_)
-            | Op::SetAttr { .. }
-            | Op::SetOwner { .. }
-            | Op::Accessed { .. }
-            | Op::Truncate { .. }
-            | Op::Punch { .. }
-            | Op::Clone(_)
-            | Op::SetXattr { .. }
-            | Op::RemoveXattr { .. }
-            | Op::Relocate(_)
-            | Op::Acquire { .. }
-            | Op::SetMd5 { .. }
-            | Op::Reserve(_)
-            | Op::LeaseInodes
-            | Op::LeaseStripes { .. }
-            | Op::CloseStripes { .. }
-            | Op::CloneAsOf { .. }
-            | Op::SetHeld(_)
-            | Op::Steps(_)
-            | Op::Redo(_)
-            | Op::Hold { .. }
-            | Op::Cancel
-            | Op::RedoAttrs(_)
-            | Op::CloneVersion { .. }
-            | Op::ReserveInodes { .. }
-            | Op::ReturnInodes
-            | Op::HoldAttrs { .. } => {}
+            _ => {}
         }
     }
 
@@ -357,49 +325,10 @@ fn goes_in_parts(op: &Op) -> bool {
 }
 
 /// The files that a change creates and opens at once.
-#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn opened_by(op: &Op) -> Vec<Ino> {
     let opened = |new: &Create| (new.open && new.kind == FileKind::Regular).then_some(new.ino);
     match op {
-        Op::Create(create) => Vec::from_iter(opened(create)),
         Op::TmpFile(file) => vec![file.ino],
-        Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::Rename(_)
-        | Op::SetAttr { .. }
-        | Op::SetOwner { .. }
-        | Op::Accessed { .. }
-        | Op::Truncate { .. }
-        | Op::Punch { .. }
-        | Op::Clone(_)
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Commit(_)
-        | Op::Relocate(_)
-        | Op::Acquire { .. }
-        | Op::Release { .. }
-        | Op::SetMd5 { .. }
-        | Op::Reserve(_)
-        | Op::Lock(_)
-        | Op::LeaseInodes
-        | Op::LeaseStripes { .. }
-        | Op::CloseStripes { .. }
-        | Op::CloneAsOf { .. }
-        | Op::SetHeld(_)
-        | Op::Steps(_)
-        | Op::Redo(_)
-        | Op::Hold { .. }
-        | Op::Cancel
-        | Op::RedoAttrs(_)
-        | Op::CloneVersion { .. }
-        | Op::HoldLocks { .. }
-        | Op::ReturnLocks { .. }
-        | Op::Reclaim { .. }
-        | Op::ReserveInodes { .. }
-        | Op::ReturnInodes
-        | Op::HoldAttrs { .. } => {
-            op.deferred_ops().iter().filter_map(DeferredOp::made).filter_map(opened).collect()
-        }
+        _ => op.creations().into_iter().filter_map(opened).collect(),
     }
 }

@@ -24,7 +24,7 @@ pub(crate) fn of_work(mutations: Vec<Mutation>) -> Vec<(usize, Mutation)> {
     let (mut first, mut then) = (Vec::new(), Vec::new());
     for (place, mutation) in mutations.into_iter().enumerate() {
         let inos = grants::subjects(&mutation.op);
-        if mutation.op.gives_back() && !inos.iter().any(|ino| named.contains(ino)) {
+        if mutation.op.properties().gives_back && !inos.iter().any(|ino| named.contains(ino)) {
             first.push((place, mutation));
         } else {
             named.extend(inos);

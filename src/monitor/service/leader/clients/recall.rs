@@ -154,7 +154,7 @@ impl Leadership {
         op: &Op,
         turn: Option<&Turn>,
     ) -> Result<Fence, Refusal> {
-        if grants::waits_for_grace(op) {
+        if op.properties().waits_for_grace {
             self.wait_for_grace().await?;
         }
         if let Some(request) = op.new_lock() {

@@ -14,7 +14,7 @@
 use crate::namespace::subtrees::Subtree;
 use crate::namespace::{grants, query};
 use crate::store::{Read, StoreError};
-use okapifs_protocol::types::{ClientPolicy, Errno, Ino, LockMode, SessionId};
+use okapifs_protocol::types::{ClientPolicy, Errno, Ino, SessionId};
 use okapifs_protocol::wire::deferred_ops::DeferredOp;
 use okapifs_protocol::wire::mutations::Op;
 use okapifs_protocol::wire::queries::{Query, SnapshotId};
@@ -56,7 +56,7 @@ impl Restriction {
         op: &Op,
         state: &dyn Read,
     ) -> Result<Option<Errno>, StoreError> {
-        if self.read_only && changes(op) {
+        if self.read_only && op.properties().changes {
             return Ok(Some(Errno::ReadOnly));
         }
         if self.subtree.is_some() && matches!(op, Op::Hold { .. }) {
@@ -204,7 +204,7 @@ pub(crate) fn finishes_with_grant(
         | Op::Reclaim { .. }
         | Op::ReserveInodes { .. }
         | Op::ReturnInodes
-        | Op::HoldAttrs { .. } => Ok(op.gives_back()),
+        | Op::HoldAttrs { .. } => Ok(op.properties().gives_back),
     }
 }
 
@@ -229,53 +229,6 @@ pub(crate) fn serves_grant(
             Ok(!grants::grants_where(state, is_meant)?.is_empty())
         }
         _ => Ok(false),
-    }
-}
-
-/// Returns true if an operation is visible to other clients, or keeps them from writing.
-#[warn(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
-pub(crate) fn changes(op: &Op) -> bool {
-    match op {
-        Op::Lock(lock) => lock.request.mode == Some(LockMode::Exclusive),
-        Op::Reclaim { locks, .. } => {
-            locks.iter().any(|lock| lock.mode == Some(LockMode::Exclusive))
-        }
-        Op::Acquire { .. }
-        | Op::Release { .. }
-        | Op::ReturnLocks { .. }
-        | Op::SetMd5 { .. }
-        | Op::Reserve(_)
-        | Op::ReturnInodes
-        | Op::LeaseInodes
-        | Op::LeaseStripes { .. }
-        | Op::Cancel
-        | Op::CloseStripes { .. } => false,
-        Op::Create(_)
-        | Op::TmpFile(_)
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::Rename(_)
-        | Op::SetAttr { .. }
-        | Op::SetOwner { .. }
-        | Op::Accessed { .. }
-        | Op::Truncate { .. }
-        | Op::Punch { .. }
-        | Op::Clone(_)
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Commit(_)
-        | Op::Relocate(_)
-        | Op::CloneAsOf { .. }
-        | Op::SetHeld(_)
-        | Op::Steps(_)
-        | Op::Redo(_)
-        | Op::Hold { .. }
-        | Op::RedoAttrs(_)
-        | Op::CloneVersion { .. }
-        | Op::HoldLocks { .. }
-        | Op::ReserveInodes { .. }
-        | Op::HoldAttrs { .. } => true,
     }
 }
 
