@@ -10,8 +10,8 @@ use fuser::{FileHandle, INodeNo, ReplyDirectoryPlus, Request};
 
 use super::adapter::Adapter;
 use super::directory::Row;
+use super::entries::{Entry, NOTHING};
 use super::metrics::Kind;
-use super::mount_state::{Entry, NOTHING};
 use super::reply::Delivery;
 use okapifs_client::fs::Fs;
 
