@@ -170,6 +170,7 @@ impl Writer {
 }
 
 fn an_expired_session_ends_in_a_replay_or_an_error() {
+    only_if_long("a scenario of the simulator tells the same story");
     let mut cluster = Cluster::new(3, 2, 1);
     let mount = without_agent(&mut cluster);
     let keeper = mount.keeper();

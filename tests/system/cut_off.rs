@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use crate::common::cluster::text;
 use crate::common::hosts::{CLIENT, Hosts};
 use crate::common::mounts::{finish, read_line, spawn};
-use crate::common::runner::{long, tests};
+use crate::common::runner::{long, only_if_long, tests};
 use crate::common::wait_for;
 use crate::common::workloads::Workloads;
 use crate::posix::calls::Mapping;
@@ -279,6 +279,7 @@ fn a_job_is_claimed_by_one_machine_only() {
 }
 
 fn originals_stay_when_their_copies_are_lost() {
+    only_if_long("a scenario of the simulator tells the same story");
     let (hosts, here, there) = start();
     let originals = ["a", "b", "c"];
     for name in originals {
@@ -306,6 +307,7 @@ fn originals_stay_when_their_copies_are_lost() {
 }
 
 fn data_that_the_quota_refuses_is_parked() {
+    only_if_long("a scenario of the simulator tells the same story");
     let (hosts, here, there) = start();
     let volume = there.join("volume");
     let created =

@@ -8,7 +8,7 @@ use std::{fs, thread};
 use super::{with_capacities, write_synced};
 use crate::common::cluster::{Cluster, success};
 use crate::common::disks::SmallDisk;
-use crate::common::runner::tests;
+use crate::common::runner::{only_if_long, tests};
 use crate::common::{stays, wait_for};
 
 tests![
@@ -39,6 +39,7 @@ fn volumes_that_lost_history(cluster: &Cluster) -> usize {
 }
 
 fn a_reboot_beside_a_full_disk_costs_no_history_and_no_write() {
+    only_if_long("a scenario of the simulator tells the same story");
     let cluster = with_capacities(&[200, 200, 1]);
     let file = removed_file(&cluster, "v", 2);
     cluster.signal_server("server-2", libc::SIGKILL);
