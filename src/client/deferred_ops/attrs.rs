@@ -6,7 +6,7 @@ use crate::fs::dirty_attrs::LocalChanges;
 use crate::fs::{Fs, Requester};
 use crate::journal::requests::{Receipt, Step};
 use crate::session::change_error::ChangeError;
-use okapifs_protocol::types::{Attr, Errno, Ino, SessionId};
+use okapifs_protocol::types::{Attr, Ino, SessionId};
 use okapifs_protocol::wire::deferred_ops::DeferredOp;
 use okapifs_protocol::wire::mutations::{AttrChanges, HeldAttrs, Op, Reply};
 use okapifs_runtime::sometimes;
