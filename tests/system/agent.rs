@@ -223,7 +223,7 @@ fn a_typo_in_one_config_file_does_not_stop_the_other_units() {
         assert_eq!(fs::read_to_string(&file).expect("it is mounted"), "content", "{mistyped}");
     }
     let said = text(&up("mounts.toml"));
-    assert!(said.contains("mounts.toml, line ") && said.contains("none of its entries is mounted"));
+    assert!(said.contains("mounts.toml, line ") && said.contains("none of its entries starts"));
     cluster.up();
     cluster.assert_clean();
 }
