@@ -91,6 +91,9 @@ pub(crate) fn run_isolated(seed: &str) {
             success(Command::new("mount").args(["-t", "tmpfs", "none", dir]));
         }
     }
+    // The local model must refuse to open a whiteout in the same way as a mount does.
+    let scratch = env::temp_dir();
+    success(Command::new("mount").args(["--bind", "-o", "nodev"]).args([&scratch, &scratch]));
     story::run(plan::Plan::draw(seed.parse().expect("a number")));
 }
 
