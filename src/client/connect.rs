@@ -296,7 +296,7 @@ impl Fs {
         task::spawn(follow_placement(Arc::clone(&session), shards));
         task::spawn(Arc::clone(&flusher).return_reservations());
         task::spawn(Arc::clone(&grants).release_clean(clean));
-        task::spawn(Arc::clone(&files).sweep(Arc::clone(&session)));
+        task::spawn(Arc::clone(&files).sweep(Arc::clone(&session), memory.checksum_groups()));
         task::spawn(keep_snapshots(Arc::clone(&session)));
         task::spawn(Files::unpin(Arc::clone(&session), unpinned));
         task::spawn(sender::release_idle(Arc::clone(&session)));

@@ -134,6 +134,8 @@ impl Grants {
                 (None, _) => state.grant.refused(),
                 (Some(attr), Err(_)) => grants.granted(&file, &mut state, attr, session),
                 (Some(before), Ok(attr)) => {
+                    state.at_version(before.dv);
+                    state.map.advance(attr.dv);
                     grants.granted(&file, &mut state, attr.clone(), session);
                     state.truncate(size);
                     if size == 0 {
@@ -287,7 +289,10 @@ impl Grants {
     /// accepts nothing. Returns a message for the user.
     pub(crate) async fn keep_all(&self, files: Vec<Arc<File>>) -> String {
         for file in files {
-            if let Some(unsaved) = self.take_unsaved(&file) {
+            let patches = file.state().pages.as_ref().map(|pages| pages.to_park(|_| true));
+            for unsaved in
+                self.take_unsaved(&file).into_iter().chain(patches.filter(|it| !it.is_empty()))
+            {
                 let why = "the mount has ended while the cluster could not be reached";
                 self.flusher.lost_found.keep(file.ino, unsaved, why.to_owned()).await;
             }

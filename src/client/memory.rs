@@ -6,10 +6,13 @@
 //! | inodes that the kernel knows, and cached metadata | about a third | 180,000 and 220,000 |
 //! | cached blocks | 7.5 % | 96 MiB |
 //! | extent maps | 5 % | 262,144 extents |
+//! | checksums of mappable pages | 3 % | those of 8 to 16 GiB |
 //!
-//! A larger budget raises only the limits on kernel inodes and extents. More unsaved data would
-//! make an fsync slower, the kernel's page cache is the better place for blocks, and each cached
-//! inode is a lease in the leader's memory.
+//! Patches of mapped pages can briefly take another fifth, while a file passes to another mount.
+//!
+//! A larger budget raises only the limits on kernel inodes, extents and checksums. More unsaved data
+//! would make an fsync slower, the kernel's page cache is the better place for blocks, and each
+//! cached inode is a lease in the leader's memory.
 
 use crate::metadata_cache::INODES_MAX;
 use okapifs_runtime::knob;
@@ -58,6 +61,16 @@ impl MemoryBudget {
     /// The limit on the extents in the maps of all files.
     pub(crate) fn extents(self) -> usize {
         knob(self.scaled(1 << 18) as usize, 4)
+    }
+
+    /// The limit on the groups of page checksums that were changed lately. Each covers 256 KiB.
+    pub(crate) fn checksum_groups(self) -> usize {
+        knob(self.scaled(1 << 15) as usize, 1)
+    }
+
+    /// The number of patches above which the kernel's write-back waits for their merge.
+    pub(crate) fn patches(self) -> usize {
+        knob(self.capped(1 << 14) as usize, 4)
     }
 
     fn capped(self, at_default: u64) -> u64 {

@@ -188,7 +188,8 @@ impl Leases {
         *self.returns.lock() = Returns::default();
         let leased: HashSet<Ino> = invalid.iter().map(|invalid| invalid.ino).collect();
         let open = files.all().into_iter().filter(|file| {
-            let state = file.state();
+            // This wakes the write-backs that wait, which would block the invalidation.
+            let state = file.change();
             state.handles > 0 && (leased.contains(&file.ino) || state.may_have_pages())
         });
         let pages = open.map(|file| Stale::all_pages(file.ino)).collect();

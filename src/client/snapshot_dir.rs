@@ -362,6 +362,7 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
         | Op::RedoAttrs(_)
         | Op::Relocate(_)
         | Op::Reserve(_)
+        | Op::Overdraw(_)
         | Op::ReturnInodes
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }

@@ -8,8 +8,11 @@
 //!   so it sees the new mtime after a direct write through another handle.
 //! * But it is direct if the file is likely to grow, and [`super::file_size`] cannot keep the kernel
 //!   from showing zeros for the new data. That costs a request for each `read`.
-//! * A write-only or append handle is direct, unless a cached *writer* is open. That writer's
-//!   mapping may have dirty pages, which the kernel would write over the directly written data.
+//! * A write-only handle is direct, unless a cached *writer* is open. That writer's mapping may have
+//!   dirty pages, which would conflict with the directly written data.
+//! * An append handle is direct even then, because the kernel splits cached writes at pages, and
+//!   another machine's line could land in between. Only a handle that must be mappable on a kernel
+//!   before Linux 6.6 follows the rule above.
 //! * A read-write handle is cached, unless a direct writer is open. Then it is direct too, for the
 //!   same reason. It can still map the file (FUSE_DIRECT_IO_ALLOW_MMAP).
 //! * If any handle may have a mapping, a direct write is answered only after its range has been
@@ -18,8 +21,6 @@
 //!   readers direct would not help, because direct handles can be mapped too.)
 //! * An open keeps the pages of an earlier open only if the file's version is unchanged. Any write
 //!   that bypassed the pages has created a new version.
-//!
-//! The table also records the file size that the kernel is certain to know ([`super::file_size`]).
 
 use bincode::{Decode, Encode};
 use std::fmt;
@@ -77,12 +78,10 @@ pub(super) struct OpenFiles {
 #[derive(Default)]
 struct OpenFile {
     handles: Vec<OpenHandle>,
-    /// The size that the kernel was last notified of, in bytes.
-    end: Option<u64>,
     /// The size when the first handle was opened.
     first_end: u64,
-    /// The log has a warning about the file's mapped pages.
-    has_conflict: bool,
+    /// The thread that has made the latest direct write.
+    last_writer: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Encode, Decode)]
@@ -120,7 +119,8 @@ impl OpenFiles {
         // The request may have been resent.
         file.handles.retain(|open| open.handle != handle);
         let may_read_zeros = !mode.write && view.is_unsteady && file.is_likely_to_grow(view);
-        let caching = if may_read_zeros && self.maps_direct {
+        let appends = mode.append && mode.write;
+        let caching = if (may_read_zeros || appends) && self.maps_direct || appends && !mode.read {
             Caching::Direct
         } else {
             file.caching_of(mode)
@@ -150,28 +150,25 @@ impl OpenFiles {
         }
     }
 
-    /// Returns true if the kernel must be notified of an open file's size: it does not know this
-    /// size yet, and no invalidation of the file's pages is overdue.
-    pub(super) fn is_news(&self, ino: Ino, end: u64, now: Instant) -> bool {
-        let is_late =
-            |(since, _): &(Instant, u32)| now.duration_since(*since) >= PAGE_INVALIDATION_TIMEOUT;
-        let is_known = self.files.get(&ino).is_none_or(|file| file.end == Some(end));
-        !is_known && !self.dropping.get(&ino).is_some_and(is_late)
+    /// Returns true if an invalidation of the file's pages is overdue.
+    pub(super) fn has_late_pages(&self, ino: Ino, now: Instant) -> bool {
+        let since = self.dropping.get(&ino).map(|(since, _)| now.duration_since(*since));
+        since.is_some_and(|since| since >= PAGE_INVALIDATION_TIMEOUT)
     }
 
-    /// Returns the offset from which cached pages may show zeros for a direct writer's data.
-    /// `lowest` is the lower bound of the kernel's size, which rises before the kernel has a reply.
-    pub(super) fn stale_padding(&self, ino: Ino, lowest: u64) -> Option<u64> {
-        let file = self.files.get(&ino)?;
-        let old_end = file.end.map_or(lowest, |end| end.min(lowest));
-        file.has_writer(Caching::Direct).then_some(old_end)
+    pub(super) fn has_direct_writer(&self, ino: Ino) -> bool {
+        self.files.get(&ino).is_some_and(|file| file.has_writer(Caching::Direct))
     }
 
-    /// Records that the kernel was notified of an open file's size.
-    pub(super) fn knows(&mut self, ino: Ino, end: u64) {
-        if let Some(file) = self.files.get_mut(&ino) {
-            file.end = Some(end);
-        }
+    /// Call this before a direct write changes the file.
+    pub(super) fn writes_directly(&mut self, ino: Ino, thread: u32) {
+        self.files.entry(ino).and_modify(|file| file.last_writer = Some(thread));
+    }
+
+    /// Returns true if the kernel may still lack the size from a direct write when this thread asks.
+    pub(super) fn may_be_growing(&self, ino: Ino, thread: u32) -> bool {
+        let writer = self.files.get(&ino).and_then(|file| file.last_writer);
+        writer.is_some_and(|writer| writer != thread || writer == 0)
     }
 
     /// Records that the kernel is starting to drop the pages of these files.
@@ -213,13 +210,6 @@ impl OpenFiles {
         (writer.caching == Caching::Direct && may_be_mapped).then_some(range)
     }
 
-    /// Returns true only once while the file stays open.
-    pub(super) fn is_first_conflict(&mut self, ino: Ino) -> bool {
-        self.files
-            .get_mut(&ino)
-            .is_some_and(|file| !std::mem::replace(&mut file.has_conflict, true))
-    }
-
     /// Returns true if a program may have changed this file through a mapping.
     pub(super) fn may_be_mapped_for_writing(&self, ino: Ino) -> bool {
         self.files.get(&ino).is_some_and(OpenFile::may_be_mapped_for_writing)
@@ -234,7 +224,7 @@ impl OpenFiles {
 
 impl OpenFile {
     fn may_be_mapped_for_writing(&self) -> bool {
-        self.any(|open| open.mode.read && open.mode.write)
+        self.any(|open| open.mode.is_mappable())
     }
 
     fn caching_of(&self, mode: OpenMode) -> Caching {
@@ -297,7 +287,7 @@ mod tests {
             (&["ra"], &[Direct]),
             (&["r", "w"], &[Cached, Direct]),
             (&["w", "r"], &[Direct, Cached]),
-            (&["rw", "w", "a", "ra"], &[Cached, Cached, Cached, Cached]),
+            (&["rw", "w", "a", "ra"], &[Cached, Cached, Direct, Cached]),
             (&["w", "rw", "w"], &[Direct, Direct, Direct]),
             (&["r", "rw"], &[Cached, Cached]),
         ] {
@@ -306,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn never_both_direct_and_written_through_the_cache() {
+    fn only_appends_bypass_a_cached_writer() {
         let kinds = ["r", "w", "rw", "a", "ra"];
         for sequence in 0..kinds.len().pow(4) {
             let mut rest = sequence;
@@ -322,7 +312,7 @@ mod tests {
                     files.close(FILE, Handle(step - 2));
                 }
                 let file = &files.files[&FILE];
-                let direct = file.any(|open| open.caching == Caching::Direct);
+                let direct = file.any(|open| open.caching == Caching::Direct && !open.mode.append);
                 let written = file.any(|open| open.mode.write && open.caching == Caching::Cached);
                 assert!(!(direct && written), "sequence {sequence}, step {step}");
             }
@@ -356,7 +346,7 @@ mod tests {
         let mut files = OpenFiles { maps_direct: true, ..OpenFiles::default() };
         let empty = FileView { size: 0, lowest: 0, is_unsteady: true };
         assert_eq!(files.open(FILE, (Handle(0), mode("r")), empty), Caching::Direct);
-        assert_eq!(files.stale_padding(FILE, 0), None);
+        assert!(!files.has_direct_writer(FILE));
         assert_eq!(files.open(FILE, (Handle(1), mode("rw")), empty), Caching::Cached);
     }
 
@@ -388,21 +378,15 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_told_once_unless_old_pages_are_in_the_way() {
-        let now = Instant::now();
-        let (mut files, _) = open_all(&["r"]);
-        assert!(files.is_news(FILE, 10, now));
-        files.knows(FILE, 10);
-        assert!(!files.is_news(FILE, 10, now));
-        assert!(files.is_news(FILE, 20, now) && files.is_news(FILE, 5, now));
-        assert!(!files.is_news(Ino(8), 10, now), "it is not open");
+    fn pages_are_late_until_the_last_invalidation_ends() {
+        let (now, mut files) = (Instant::now(), OpenFiles::default());
         for _ in 0..2 {
             files.drops(&[FILE], now);
         }
         files.dropped(&[FILE]);
-        assert!(files.is_news(FILE, 20, now));
-        assert!(!files.is_news(FILE, 20, now + PAGE_INVALIDATION_TIMEOUT));
+        assert!(!files.has_late_pages(FILE, now));
+        assert!(files.has_late_pages(FILE, now + PAGE_INVALIDATION_TIMEOUT));
         files.dropped(&[FILE]);
-        assert!(files.is_news(FILE, 20, now + PAGE_INVALIDATION_TIMEOUT));
+        assert!(!files.has_late_pages(FILE, now + PAGE_INVALIDATION_TIMEOUT));
     }
 }

@@ -19,7 +19,7 @@ use super::reader::Reader;
 use super::reply::{Answer, Reply};
 use super::translate::{self, permissions};
 use super::writes::Write;
-use okapifs_client::fs::{Caller, Handle, Place};
+use okapifs_client::fs::{Caller, Handle, Place, Route};
 use okapifs_protocol::types::Errno;
 use okapifs_protocol::wire::activity::Load;
 
@@ -82,7 +82,11 @@ pub(super) fn read(
     };
     let wait = Wait::begin(Kind::Read.on(ino));
     let until_it_is_answered = on.mine.fs.begin_read(handle);
-    let try_read = || on.may_skip_queue(by).then(|| on.mine.fs.try_read(handle, offset, size))?;
+    let try_read = || match into_cache {
+        _ if !on.may_skip_queue(by) => None,
+        true => on.mine.fs.try_read_pages(handle, offset, size),
+        false => on.mine.fs.try_read(handle, offset, size),
+    };
     match at_once(&on.runtime, try_read) {
         Some(Ok(parts)) => {
             send(&on.mine, &parts, reply);
@@ -96,10 +100,11 @@ pub(super) fn read(
     }
     on.begin(Kind::Read.on(ino), by, reply, move |my, reply| async move {
         let _reading = until_it_is_answered;
-        if into_cache {
-            my.fs.begin_caching(handle, offset, size).await;
-        }
-        answer!(reply, my.fs.read(handle, offset, size).await, |parts| {
+        let read = match into_cache {
+            true => my.fs.read_pages(handle, offset, size).await,
+            false => my.fs.read(handle, offset, size).await,
+        };
+        answer!(reply, read, |parts| {
             reply.send(|reply| send(&my, &parts, reply));
         });
     });
@@ -113,22 +118,31 @@ pub(super) fn write(
     (how, OpenFlags(flags)): (WriteFlags, OpenFlags),
     reply: ReplyWrite,
 ) {
-    let from_mapping = how.contains(WriteFlags::FUSE_WRITE_CACHE);
-    // Only writes that bypass the page cache carry a lock owner.
-    let is_direct = how.contains(WriteFlags::FUSE_WRITE_LOCKOWNER);
+    let ino = on.ino(node);
+    let route = match how {
+        _ if how.contains(WriteFlags::FUSE_WRITE_CACHE) => Route::WriteBack,
+        // Only writes that bypass the page cache carry a lock owner.
+        _ if how.contains(WriteFlags::FUSE_WRITE_LOCKOWNER) => Route::Direct,
+        _ => Route::Cached,
+    };
+    let is_direct = route == Route::Direct;
     // Use this request's flags, because a program may set or clear O_APPEND while the file is open.
     // Mapped pages are written at their own offset, whichever handle the kernel uses.
-    let place = match flags & libc::O_APPEND != 0 && !from_mapping {
-        true => Place::End { offset, known: on.mine.known.ends(node) },
-        false => Place::At(offset),
+    let place = match route {
+        Route::WriteBack => Place::At(offset),
+        _ => on.mine.place((node, ino), offset, flags & libc::O_APPEND != 0),
     };
+    if is_direct {
+        on.mine.open_files.lock().writes_directly(ino, by.pid());
+    }
     let write = Write {
         node,
-        ino: on.ino(node),
+        ino,
         handle: Handle(handle),
         offset,
         length: u32::try_from(data.len()).expect("a request is at most a mebibyte"),
-        from_mapping,
+        route,
+        thread: by.pid(),
         by: Author::of(by, how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)),
         place,
         sync: flags & libc::O_DSYNC != 0,
@@ -137,7 +151,7 @@ pub(super) fn write(
     let (written_bytes, syncs) = (write.length.into(), u64::from(write.sync && is_direct));
     let load = Load { written_bytes, transfers: 1, syncs, ..Load::default() };
     on.mine.fs.activity.count((by.pid(), by.uid()), write.ino, Some(write.handle), load);
-    if on.may_skip_queue(by) {
+    if on.may_skip_queue(by) && !write.may_be_later_piece() {
         let (wait, call) = (Wait::begin(Kind::Write.on(write.ino)), on.arrive(by));
         let written = call.run_at_once(|| on.mine.try_write(&on.runtime, write, data));
         if let Some(result) = written.filter(|result| result.is_ok() || !is_direct) {
@@ -145,19 +159,22 @@ pub(super) fn write(
             return contained(|| on.mine.written(write, result, reply));
         }
     }
-    let data = Bytes::copy_from_slice(data);
-    on.change(Kind::Write, by, reply, vec![(write.ino, None)], move |my, reply| async move {
-        let (range, is_cached) = (offset..offset + data.len() as u64, !is_direct && !from_mapping);
-        let page = locked_page(range.clone(), page_bytes()).filter(|_| is_cached);
-        let _locked = page.map(|page| my.fs.lock_page(write.ino, page));
-        let result = match is_cached {
-            true => my.fs.write_through(write.ino, range, my.write(write, data)).await,
-            false => my.write(write, data).await,
-        };
-        if result.is_err() && is_direct {
-            my.guard_end(write.ino).await;
+    let (data, piece) = (Bytes::copy_from_slice(data), on.mine.begin_piece(&write));
+    let range = offset..offset + written_bytes;
+    let page = locked_page(range.clone(), page_bytes());
+    let cached = (route == Route::Cached).then(|| on.mine.fs.begin_cached_write(ino, range, page));
+    on.change(Kind::Write, by, reply, vec![(ino, None)], move |my, reply| async move {
+        let result = my.write(write, data).await;
+        // A notification could wait for the page that a cached write has locked.
+        let has_stale_size = result != Ok(offset) && route != Route::WriteBack;
+        if has_stale_size && is_direct {
+            my.tell_current_end(ino).await;
         }
         my.written(write, result, reply);
+        drop((piece, cached));
+        if has_stale_size && !is_direct {
+            my.tell_current_end(ino).await;
+        }
     });
 }
 

@@ -47,7 +47,7 @@ impl Shared {
         let key = name.map(|(dir, name)| NameKey::of(dir, name));
         self.known.looked_up(&self.nodes.attr(attr), key.unwrap_or_default());
         drop(self.releasing.lock());
-        name.inspect(|name| self.fs.locks.wal.learn_name(attr.ino, *name));
+        name.inspect(|name| self.fs.learn_name(attr.ino, *name));
         // Another mount may remove the inode while the kernel uses it.
         if attr.kind != FileKind::Regular && !attr.ino.is_past() {
             self.fs.may_lose(attr.clone());
@@ -110,7 +110,7 @@ impl Shared {
     pub(super) fn release_unless_known(&self, ino: Ino) {
         let (node, _releasing) = (self.nodes.node(ino), self.releasing.lock());
         if !self.known.knows(node) {
-            self.fs.locks.wal.unmark(ino, || self.known.knows(node));
+            self.fs.forget_name(ino, || self.known.knows(node));
             self.fs.forget(ino);
         }
     }

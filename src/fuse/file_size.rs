@@ -13,13 +13,16 @@
 //! differs from the last one sent. It cannot report that a file has shrunk. In that case a read
 //! beyond the end returns no data, from which the kernel learns the size.
 //!
-//! The same notification precedes the replies to `stat`, lookups and listings if an open file has
-//! grown. If the kernel takes a new size from a reply, the calling thread zeroes the cached data
+//! The same notification precedes the replies to `stat`, lookups and listings if a file has grown:
+//! through another mount, or through a direct write whose thread may not have returned yet. If the kernel takes a new size from a reply, the calling thread zeroes the cached data
 //! beyond that size, and then drops the pages. It holds no lock, so the file may have grown again
 //! by then, and another program reads zeros in place of the newer data. The notification zeroes
 //! nothing. But it makes the kernel discard the reply, with any new permissions, and a late one
 //! would undo a local truncation. So these replies get it only for [steady](super::inode_table)
 //! files. Other files that grow are read [directly](super::cache_mode).
+//!
+//! Some calls use the kernel's size without asking first, such as sendfile(2). So a program that
+//! gets a lock is also told the sizes of its open files.
 //!
 //! The kernel pads a file's last page with zeros, and a larger size turns them into data. That page
 //! can still be cached while a direct write that has extended the file waits for its reply. So if
@@ -31,19 +34,21 @@
 //!
 //! [`Notifier::reaches`]: super::notify::Notifier::reaches
 
+use std::collections::HashSet;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::mount_state::Shared;
 use okapifs_protocol::types::{Attr, Ino};
+use okapifs_runtime::system::proc;
 use okapifs_runtime::task;
 
 impl Shared {
-    /// Updates the kernel's file size before a direct write fails. After a failed write that would
-    /// have extended the file, the kernel truncates the file to its cached size, which would
-    /// destroy any data that another machine has written beyond it.
-    pub(super) async fn guard_end(&self, ino: Ino) {
+    /// Updates the kernel's file size. This must precede the failure of a direct write, after which
+    /// the kernel may truncate the file to its cached size.
+    pub(super) async fn tell_current_end(&self, ino: Ino) {
         match self.fs.getattr(ino).await {
             Ok(attr) => self.tell_end(&attr).await,
             // Every write fails then, and the truncation does too.
@@ -52,39 +57,64 @@ impl Shared {
         }
     }
 
-    /// Notifies the kernel if another mount has extended an open file, before `attr` is sent in
-    /// reply to a request that does not depend on the size.
-    pub(super) async fn tell_growth(&self, attr: &Attr) {
-        if self.has_untold_growth(attr) {
+    /// Updates the sizes of the file that a process has locked, and of the others that it has opened.
+    pub(super) async fn tell_ends(&self, locked: Ino, pid: u32) {
+        let id = |path: PathBuf| path.file_name()?.to_str()?.parse().ok();
+        let threads =
+            HashSet::<u32>::from_iter(proc::threads(pid).into_iter().flatten().filter_map(id));
+        let mut files = self.fs.opened_by(|thread| threads.contains(&thread));
+        files.insert(locked);
+        for ino in files {
+            // The next call on that file reports the error.
+            if let Ok(attr) = self.fs.getattr(ino).await
+                && self.has_grown_elsewhere(&attr)
+            {
+                self.tell_end(&attr).await;
+            }
+        }
+    }
+
+    /// Notifies the kernel if a file has grown, before `attr` is sent to a thread in reply to a
+    /// request that does not depend on the size.
+    pub(super) async fn tell_growth(&self, attr: &Attr, thread: u32) {
+        if self.has_untold_growth(attr, thread) {
             self.tell_end(attr).await;
         }
     }
 
     /// Returns true if [`Self::tell_growth`] would notify the kernel.
-    pub(super) fn has_untold_growth(&self, attr: &Attr) -> bool {
-        if !self.open_files.lock().is_news(attr.ino, attr.size, Instant::now()) {
-            return false;
-        }
-        let told = self.nodes.attr(attr);
-        let has_grown = self.known.ends(told.ino).is_some_and(|(lowest, _)| lowest < attr.size);
-        has_grown && self.known.is_steady(&told)
+    pub(super) fn has_untold_growth(&self, attr: &Attr, thread: u32) -> bool {
+        (self.has_grown_elsewhere(attr) || self.open_files.lock().may_be_growing(attr.ino, thread))
+            && self.is_news(attr)
+            && self.known.is_steady(&self.nodes.attr(attr))
+    }
+
+    fn has_grown_elsewhere(&self, attr: &Attr) -> bool {
+        self.known.ends(self.nodes.node(attr.ino)).is_some_and(|(lowest, _)| lowest < attr.size)
+    }
+
+    /// Returns true if the kernel was not notified of this size, and no invalidation is overdue.
+    fn is_news(&self, attr: &Attr) -> bool {
+        self.known.told_end(self.nodes.node(attr.ino)) != Some(attr.size)
+            && !self.open_files.lock().has_late_pages(attr.ino, Instant::now())
     }
 
     /// Notifies the kernel of the size in `attr`, before `attr` is sent in reply to a request that
     /// depends on the size. The kernel has the size when this returns.
     pub(super) async fn tell_end(&self, attr: &Attr) {
         let (ino, end) = (attr.ino, attr.size);
-        if !self.open_files.lock().is_news(ino, end, Instant::now()) {
+        if !self.is_news(attr) {
             return;
         }
         // The notification may block on a page that is being read.
         let (notifier, node) = (Arc::clone(&self.notifier), self.nodes.node(ino));
         let lowest = self.known.ends(node).map_or(end, |(lowest, _)| lowest);
-        let stale_from = self.open_files.lock().stale_padding(ino, lowest).unwrap_or(end);
+        let old_end = self.known.told_end(node).map_or(lowest, |old_end| old_end.min(lowest));
+        let stale_from = if self.open_files.lock().has_direct_writer(ino) { old_end } else { end };
         let announced = self.known.announce(node, end);
         let told = task::blocking(move || notifier.reaches(node, *announced, stale_from)).await;
         match told.map_err(io::Error::other).and_then(|told| told) {
-            Ok(()) => self.open_files.lock().knows(ino, end),
+            Ok(()) => self.known.was_told(node, end),
             Err(error) => {
                 log::warn!("the new size of inode {ino} may become visible late: {error}");
             }

@@ -77,7 +77,7 @@ impl Filesystem for Adapter {
                 // The kernel passes a handle for a `read` or a seek, which use its cached size.
                 match handle {
                     Some(_) => my.tell_end(&attr).await,
-                    None => my.tell_growth(&attr).await,
+                    None => my.tell_growth(&attr, thread).await,
                 }
                 my.send_attr(reply, &attr);
             });
@@ -93,10 +93,10 @@ impl Filesystem for Adapter {
         _: StatxMask,
         reply: ReplyStatx,
     ) {
-        let ino = self.ino(node);
+        let (ino, thread) = (self.ino(node), by.pid());
         self.inspect(node, by, reply, move |my, reply| async move {
             answer!(reply, my.fs.getattr(ino).await, |attr| {
-                my.tell_growth(&attr).await;
+                my.tell_growth(&attr, thread).await;
                 let told = my.nodes.attr(&attr);
                 my.known.may_have(&told);
                 let told = StatxAttr { btime: Some(told.crtime), ..told.into() };
@@ -131,7 +131,7 @@ impl Filesystem for Adapter {
         {
             return reply.refuse(Errno::Io);
         }
-        let [atime, mtime] = translate::times([atime, mtime]);
+        let [atime, mtime] = translate::times([atime, mtime], self.mine.fs.session.now());
         let changes = SetAttr { mode: mode.map(permissions), uid, gid, size, atime, mtime };
         let author = match size {
             Some(_) => Author::of(by, takes_set_ids),

@@ -141,7 +141,7 @@ impl Adoption {
         open_files.lock().inherit(|handle| fs.files.is_open(handle));
         directories.inherit(fs);
         removals.inherit();
-        lost_renames.0.lock().inherit();
+        lost_renames.names.lock().inherit();
     }
 
     /// Takes the connection that the old process has given up, with its unanswered requests. The

@@ -85,6 +85,14 @@ struct Hint {
     is_count_exact: bool,
     /// The file's version at its last cached open.
     version: Option<DataVersion>,
+    /// The size in the last notification, unless the kernel may have got a smaller one since.
+    told_end: Option<u64>,
+}
+
+impl Hint {
+    fn may_shrink(&mut self, end: u64) {
+        self.told_end.take_if(|told| end < *told);
+    }
 }
 
 /// The attributes by which the kernel allows a call: mode, owner, group and link count.
@@ -169,6 +177,7 @@ impl InodeTable {
         let hint = hints.inodes.entry(node).or_default();
         hints.clock += 1;
         hint.used = hints.clock;
+        hint.may_shrink(size);
         if inode.lookups > 0 {
             hint.steady.take_if(|steady| *steady != permissions);
         } else {
@@ -397,6 +406,25 @@ impl InodeTable {
     /// Records a size that is about to be sent, and that the kernel may or may not apply.
     pub(super) fn may_end(&self, node: INodeNo, end: u64) {
         self.change(node, |inode| inode.may_end(end));
+        self.may_shrink(node, end);
+    }
+
+    /// Records the end of a write, to which the kernel may or may not extend the file.
+    pub(super) fn may_reach(&self, node: INodeNo, end: u64) {
+        self.change(node, |inode| inode.ends.1 = end.max(inode.ends.1));
+    }
+
+    fn may_shrink(&self, node: INodeNo, end: u64) {
+        self.hints.lock().inodes.entry(node).and_modify(|hint| hint.may_shrink(end));
+    }
+
+    pub(super) fn told_end(&self, node: INodeNo) -> Option<u64> {
+        self.hints.lock().inodes.get(&node)?.told_end
+    }
+
+    /// Records that the kernel was notified of a file's size.
+    pub(super) fn was_told(&self, node: INodeNo, end: u64) {
+        self.hints.lock().inodes.entry(node).and_modify(|hint| hint.told_end = Some(end));
     }
 
     /// Like [`Self::may_end`], for a notification. A truncation can overtake that, so the size
@@ -416,6 +444,7 @@ impl InodeTable {
     /// ends at `end`.
     pub(super) fn may_be_shorter(&self, node: INodeNo, end: u64) {
         self.change(node, |inode| inode.ends.0 = end.min(inode.ends.0));
+        self.may_shrink(node, end);
     }
 
     /// Records a write up to `end`, at the offset that the kernel requested, before the reply is
@@ -434,6 +463,7 @@ impl InodeTable {
             let sizes = announced.filter_map(|(_, size)| size.upgrade());
             inode.ends = (end, sizes.map(|size| *size).fold(end, u64::max));
         });
+        self.may_shrink(node, end);
     }
 
     /// Records that the reply to a write or a truncation has been sent.

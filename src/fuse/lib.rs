@@ -42,7 +42,8 @@
 //!   unless that would leave stale pages under a mapping. `cache_mode` decides.
 //!
 //! The kernel does not revalidate mapped pages. They are dropped when the lease ends, which is
-//! before another mount writes to the file.
+//! before another mount writes to the file. The client merges the dirty ones into that mount's
+//! changes.
 //!
 //! # Unmounting
 //!
@@ -68,6 +69,7 @@
 
 mod adapter;
 mod answer;
+mod appends;
 mod attempts;
 mod attributes;
 mod cache_mode;
@@ -101,6 +103,7 @@ mod names;
 mod nfs;
 mod notify;
 mod opening;
+mod pieces;
 mod privileges;
 mod process;
 mod programs;

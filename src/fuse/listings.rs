@@ -24,6 +24,7 @@ pub(super) fn read_plus(
     offset: u64,
     reply: ReplyDirectoryPlus,
 ) {
+    let thread = by.pid();
     on.begin(Kind::List.on(on.ino(node)), by, reply, move |my, reply| async move {
         let (mut told, mut is_first) = (Vec::new(), true);
         let (mut position, mut notified) = (offset, None);
@@ -41,7 +42,7 @@ pub(super) fn read_plus(
                 // the reply could be recalled meanwhile. So a file that needs one must come first.
                 if let Some(attr) = row.attr
                     && notified != Some(attr.ino)
-                    && my.has_untold_growth(attr)
+                    && my.has_untold_growth(attr, thread)
                 {
                     grown = told.is_empty().then(|| attr.clone());
                     return true;
@@ -76,7 +77,7 @@ pub(super) fn read_plus(
             });
             let read = read.await;
             let Some(attr) = grown else { break read };
-            my.tell_growth(&attr).await;
+            my.tell_growth(&attr, thread).await;
             notified = Some(attr.ino);
         };
         let delivery = match read {

@@ -60,16 +60,23 @@ pub(super) fn set(
 ) {
     let lock = Lock { mode: or_refuse!(reply, lock_mode(mode)), ..lock };
     let (unique, thread, handle) = (by.request_id().0, by.pid(), Handle(handle));
+    let ino = on.ino(node);
     let set = move |my: Arc<Shared>, reply: Reply<ReplyEmpty>| async move {
         let (attempt, question) = (|| my.fs.set_lock(handle, lock, wait), reply.question());
         question.ends_at_signal.store(false, SeqCst);
         let setting = async {
-            if !wait || lock.mode.is_none() {
-                return attempt().await;
+            let was_delegated = my.fs.locks.is_delegated(ino);
+            let granted = match wait && lock.mode.is_some() {
+                true => {
+                    let wait = LockWait { unique, thread, handle, lock };
+                    my.pause.wait_for_lock(wait, question, attempt).await?
+                }
+                false => attempt().await?,
+            };
+            if lock.mode.is_some() && !(was_delegated && my.fs.locks.is_delegated(ino)) {
+                my.tell_ends(ino, lock.pid).await;
             }
-            my.pause
-                .wait_for_lock(LockWait { unique, thread, handle, lock }, question, attempt)
-                .await
+            Ok(granted)
         };
         let set = tokio::select! {
             biased;
@@ -83,7 +90,7 @@ pub(super) fn set(
             }
         });
     };
-    on.begin(Subject { lock: lock.mode, ..Kind::Lock.on(on.ino(node)) }, by, reply, |my, reply| {
+    on.begin(Subject { lock: lock.mode, ..Kind::Lock.on(ino) }, by, reply, |my, reply| {
         reply.question().ends_at_signal.store(wait && lock.mode.is_some(), SeqCst);
         Requester { thread, ..Requester::default() }.run(set(my, reply))
     });

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use fuser::INodeNo;
 
 use super::mount_state::Shared;
-use okapifs_client::WalFile;
 use okapifs_protocol::types::Ino;
 use okapifs_runtime::system::proc;
 use okapifs_runtime::task;
@@ -33,7 +32,7 @@ impl Shared {
     pub(super) async fn take_from_processes(&self, pids: Vec<u32>) {
         let mut files = self.open_files.lock().mappable_for_writing();
         // No other mount can use a SQLite index while this one does.
-        files.retain(|ino| !self.fs.locks.wal.is_marked(*ino, WalFile::Index));
+        files.retain(|ino| !self.fs.is_sqlite_index(*ino));
         if files.is_empty() || pids.is_empty() {
             return;
         }

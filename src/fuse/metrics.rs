@@ -57,8 +57,6 @@ static REQUESTS: [Requests; Kind::NAMES.len()] =
 pub(super) static READ: Counter = Counter::new();
 /// Bytes that programs have written.
 pub(super) static WRITTEN: Counter = Counter::new();
-/// Write-backs of mapped pages that have followed another mount's change of the file.
-pub(super) static MAPPED_CONFLICTS: Counter = Counter::new();
 /// The number of inodes that the kernel knows.
 pub(super) static KERNEL_INODES: AtomicUsize = AtomicUsize::new(0);
 
@@ -126,8 +124,8 @@ pub fn page(page: &mut Page, fs: &Fs) {
     );
     page.counters(
         "mapped_conflicts_total",
-        "Write-backs of mapped pages that may have overwritten another machine's bytes.",
-        [(None, MAPPED_CONFLICTS.get())],
+        "Blocks of mapped pages that were parked, because they could not be merged.",
+        [(None, fs.mapped_conflicts())],
     );
     let unsaved = [(None, fs.unsaved())];
     page.gauges("dirty_bytes", "Written bytes that are not in the cluster yet.", unsaved);

@@ -18,6 +18,7 @@ use super::inode_table::InodeTable;
 use super::invalidate::Invalidation;
 use super::moved_dir_table::MovedDirs;
 use super::notify::Notifier;
+use super::pieces::Pieces;
 use super::retries::Retries;
 use super::translate::{Nodes, Numbers};
 use super::watch::Watch;
@@ -65,6 +66,8 @@ pub(super) struct Shared {
     pub invalidations: Sender<Invalidation>,
     /// Writes after which a truncation is refused.
     pub failed_writes: FailedWrites,
+    /// Direct appends that have had to wait.
+    pub pieces: Arc<Pieces>,
 }
 
 impl Shared {
@@ -92,6 +95,7 @@ impl Shared {
             lost_renames: LostRenames::new(journal),
             moved_dirs: MovedDirs::new(mountpoint),
             failed_writes: FailedWrites::default(),
+            pieces: Arc::default(),
             notifier,
             watch: Arc::new(Watch::new()),
             pause: Arc::default(),

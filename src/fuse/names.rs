@@ -49,7 +49,7 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
                 return reply.error(errno);
             }
             my.note_moved_dir(thread, named, &attr).await;
-            my.tell_growth(&attr).await;
+            my.tell_growth(&attr, thread).await;
             // The lookup is counted before the lease is checked, so a later recall pins the file.
             my.looked_up(Some(named), &attr);
             let is_protected = !my.fs.needs_pin(&attr) || my.fs.pin_for_use(attr.ino).await;
@@ -113,7 +113,7 @@ pub(super) fn rename(
                 moved.into_iter().zip([(names.1, new_dir, &new_name), (names.0, dir, &name)])
             {
                 my.known.renamed(my.nodes.node(ino), key);
-                my.fs.locks.wal.learn_name(ino, (dir, name));
+                my.fs.learn_name(ino, (dir, name));
             }
             reply.ok();
         });

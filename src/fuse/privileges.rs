@@ -73,6 +73,12 @@ impl Author {
             .unwrap_or_else(|| Thread::of(self.thread).is_none_or(|thread| thread.uid != 0))
     }
 
+    pub(super) fn may_change_mode_of(self, attr: &Attr) -> bool {
+        let is_privileged = |thread: Thread| thread.may_set_ids_of(attr.uid, attr.gid);
+        self.uid.is_some_and(|uid| uid == 0 || uid == attr.uid)
+            || Thread::of(self.thread).is_some_and(is_privileged)
+    }
+
     /// Returns true if setgid stays set on a file that belongs to `group` and is not
     /// group-executable.
     fn may_keep_setgid(self, group: u32) -> bool {

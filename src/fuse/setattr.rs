@@ -8,9 +8,8 @@ use super::mount_state::Shared;
 use super::privileges::{self, Author, ContentChange, OwnerChange, SetIdChange};
 use super::reply::{Delivery, Reply};
 use super::translate::{self};
-use okapifs_client::WalFile;
 use okapifs_client::fs::{Preparation, SetAttr};
-use okapifs_protocol::types::{Attr, Errno, Ino};
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
 
 impl Shared {
     /// Sends attributes.
@@ -41,7 +40,10 @@ impl Shared {
         changes: SetAttr,
         by: Author,
     ) -> Result<Attr, Errno> {
-        if translate::is_nothing(&changes) || self.keeps_owner_of_index(ino, changes).await? {
+        if translate::is_nothing(&changes) {
+            return self.change_no_owner(ino, by).await;
+        }
+        if self.keeps_owner_of_index(ino, changes).await? {
             return self.fs.getattr(ino).await;
         }
         if changes.size.is_some() {
@@ -62,12 +64,27 @@ impl Shared {
         self.fs.setattr_after(first, ino, changes).await
     }
 
+    /// Serves chown(2) without IDs, which arrives as an empty request. So does the kernel's own
+    /// attempt to clear setuid before a write, and so a caller who is not the owner gets no error.
+    async fn change_no_owner(&self, ino: Ino, by: Author) -> Result<Attr, Errno> {
+        let attr = self.fs.getattr(ino).await?;
+        if privileges::are_none(attr.mode) || !by.may_change_mode_of(&attr) {
+            return Ok(attr);
+        }
+        let owner = OwnerChange(&self.fs, ino, by);
+        if attr.kind == FileKind::Regular {
+            return self.fs.prepare_alone(Some(&owner), ino).await;
+        }
+        owner.run_without_grant().await?;
+        self.fs.getattr(ino).await
+    }
+
     /// Returns true for a chown of a SQLite index that would change only its ctime. As root, SQLite
     /// makes that call in each of its hundred attempts to open a database. Each would recall the
     /// grant and the lease of the mount that has the database, and stall its writes for seconds.
     async fn keeps_owner_of_index(&self, ino: Ino, changes: SetAttr) -> Result<bool, Errno> {
         let is_chown = translate::is_nothing(&SetAttr { uid: None, gid: None, ..changes });
-        if !is_chown || !self.fs.locks.wal.is_marked(ino, WalFile::Index) {
+        if !is_chown || !self.fs.is_sqlite_index(ino) {
             return Ok(false);
         }
         let attr = self.fs.getattr(ino).await?;

@@ -15,7 +15,7 @@ use okapifs_client::fs::{Allocate, Caller, OpenMode, Seek, SetAttr};
 use okapifs_client::journal::Journal;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, LockMode, Timestamp};
 use okapifs_protocol::wire::mutations::{RenameMode, XattrMode};
-use okapifs_runtime::clock::{Clock, SystemClock, timestamp};
+use okapifs_runtime::clock::timestamp;
 
 /// Unit of `st_blocks`, in bytes.
 const STAT_BLOCK: u64 = 512;
@@ -225,9 +225,8 @@ pub(super) fn lock_mode(kind: i32) -> Result<Option<LockMode>, Errno> {
     }
 }
 
-/// Converts the times to set. "Now" is read once, so that `touch` leaves both times equal.
-pub(super) fn times(asked: [Option<TimeOrNow>; 2]) -> [Option<Timestamp>; 2] {
-    let now = SystemClock::new().now();
+/// Converts the times to set.
+pub(super) fn times(asked: [Option<TimeOrNow>; 2], now: Timestamp) -> [Option<Timestamp>; 2] {
     asked.map(|time| {
         time.map(|time| match time {
             TimeOrNow::SpecificTime(time) => timestamp(time),
@@ -312,13 +311,12 @@ mod tests {
     }
 
     #[test]
-    fn now_is_the_same_for_both_times_and_others_may_lie_before_1970() {
-        let before = SystemClock::new().now();
+    fn a_time_may_be_now_or_lie_before_1970() {
+        let now = Timestamp { seconds: 7, nanos: 0 };
         let before_1970 = Timestamp { seconds: -2, nanos: 800_000_000 };
-        let [atime, mtime] = times([Some(TimeOrNow::Now); 2]);
-        assert!(atime >= Some(before) && atime == mtime);
+        assert_eq!(times([Some(TimeOrNow::Now); 2], now), [Some(now); 2]);
         let asked = Some(TimeOrNow::SpecificTime(system_time(before_1970)));
-        assert_eq!(times([asked, None]), [Some(before_1970), None]);
+        assert_eq!(times([asked, None], now), [Some(before_1970), None]);
         assert!(is_nothing(&SetAttr::default()));
     }
 

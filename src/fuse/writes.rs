@@ -13,7 +13,7 @@ use super::metrics;
 use super::mount_state::Shared;
 use super::privileges::{Author, ContentChange};
 use super::reply::{Answer, Delivery, Reply};
-use okapifs_client::fs::{Handle, Origin, Place};
+use okapifs_client::fs::{Handle, Place, Route};
 use okapifs_protocol::types::{Errno, Ino};
 
 /// A write request without its data.
@@ -29,8 +29,9 @@ pub(super) struct Write {
     pub(super) offset: u64,
     /// The length in bytes.
     pub(super) length: u32,
-    /// True if the kernel is writing back mapped pages. It may use any writable handle of the file.
-    pub(super) from_mapping: bool,
+    /// For a write-back, the kernel may use any handle through which the file is mapped.
+    pub(super) route: Route,
+    pub(super) thread: u32,
     /// The caller.
     pub(super) by: Author,
     /// Where the data goes: at an offset or at the end.
@@ -47,35 +48,34 @@ impl Shared {
         write: Write,
         data: &[u8],
     ) -> Option<Result<u64, Errno>> {
-        let has_nothing_to_lose = write.from_mapping || self.fs.has_no_privileges(write.ino);
+        let has_nothing_to_lose =
+            write.route == Route::WriteBack || self.fs.has_no_privileges(write.ino);
         if !has_nothing_to_lose || write.sync {
             return None;
         }
-        at_once(runtime, || self.fs.try_write(write.handle, write.place, data))
+        at_once(runtime, || self.fs.try_write((write.handle, write.route), write.place, data))
     }
 
     /// Performs a write that may wait.
-    pub(super) async fn write(&self, write: Write, data: Bytes) -> Result<u64, Errno> {
-        let change = ContentChange(&self.fs, write.ino, write.by);
-        let origin = if write.from_mapping { Origin::Mapping } else { Origin::Call(Some(&change)) };
-        let before = write.from_mapping.then(|| self.fs.foreign_changes(write.ino));
-        let written = self.fs.write_from(origin, write.handle, write.place, data, write.sync).await;
-        if written.is_ok() && before.is_some_and(|it| it < self.fs.foreign_changes(write.ino)) {
-            self.report_mapped_conflict(write.ino);
+    pub(super) async fn write(self: &Arc<Self>, write: Write, data: Bytes) -> Result<u64, Errno> {
+        let Write { ino, handle, route, offset, sync, by, .. } = write;
+        if route == Route::WriteBack {
+            self.fs.write_back(handle, offset, data).await;
+            return Ok(offset);
         }
-        written
-    }
-
-    /// Reports that the kernel has written back whole pages that are older than another mount's
-    /// change. It does not say which of their bytes were modified, so they cannot be merged.
-    fn report_mapped_conflict(&self, ino: Ino) {
-        metrics::MAPPED_CONFLICTS.add(1);
-        if self.open_files.lock().is_first_conflict(ino) {
-            log::warn!(
-                "inode {ino} (`find MNT -inum {ino}`): another machine wrote to this file while a \
-                 program here had changed it through mmap, so bytes may be lost where both used \
-                 one page; write with pwrite instead, or give each machine whole pages"
-            );
+        let (change, mut place) =
+            (ContentChange(&self.fs, ino, by), self.place_of_piece(&write).await);
+        loop {
+            match self
+                .fs
+                .write_after(Some(&change), (handle, route), place, data.clone(), sync)
+                .await
+            {
+                Err(Errno::NotTried) if matches!(place, Place::AtEnd(_)) => {
+                    place = self.place_by_call(&write).await?;
+                }
+                written => return written,
+            }
         }
     }
 
@@ -93,7 +93,7 @@ impl Shared {
             self.known.delivered(node);
         });
         if told == Delivery::Abandoned {
-            self.known.may_end(node, end);
+            self.known.may_reach(node, end);
         }
     }
 
@@ -109,20 +109,20 @@ impl Shared {
             Ok(at) => at,
             Err(errno) => return reply.error(errno),
         };
-        let Write { node, ino, handle, offset, length: written, from_mapping, .. } = write;
+        let Write { node, ino, handle, offset, length: written, route, .. } = write;
+        let from_mapping = route == Route::WriteBack;
         let length = u64::from(written);
         metrics::WRITTEN.add(length);
         let end = offset + length;
+        // The next piece of an append needs this before the reply.
+        self.known.may_reach(node, end);
         let as_asked = (at == offset).then_some(at);
         let (my, question) = (Arc::clone(self), reply.question());
         let answer = move || match as_asked {
             Some(_) if !from_mapping => {
                 my.send_reached(reply, (node, end), |reply| reply.written(written));
             }
-            _ => {
-                my.known.may_end(node, end);
-                reply.send(|reply| reply.written(written));
-            }
+            _ => _ = reply.send(|reply| reply.written(written)),
         };
         let stale = self.open_files.lock().stale_after_write(ino, handle, as_asked, length);
         match stale {

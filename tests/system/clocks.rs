@@ -15,6 +15,7 @@ use crate::common::wait_until;
 tests![
     a_start_with_a_wrong_clock_costs_nothing: Waits,
     a_running_cluster_follows_its_clock: Waits,
+    a_mount_with_a_wrong_clock_uses_the_clusters_time,
     every_change_gets_a_new_ctime_after_the_clock_is_corrected,
     the_last_version_is_restored_after_the_clock_is_corrected: Waits,
 ];
@@ -90,6 +91,18 @@ fn a_start_with_a_wrong_clock_costs_nothing() {
         let after = history();
         assert!(before.iter().all(|name| after.contains(name)), "{before:?}, then {after:?}");
     }
+}
+
+fn a_mount_with_a_wrong_clock_uses_the_clusters_time() {
+    let mut cluster = Cluster::new(3, 2, 1);
+    let slow = Clock::new(&cluster, "-2m").okapifs();
+    let mount = cluster.mount_root_through(slow, "rw");
+    let edit = "touch source target; echo edit >> source; find source -newer target";
+    assert_eq!(shell(&mount, edit), "source\n");
+    wait_until("status names the machine", TIMEOUT, || {
+        let status = cluster.status().to_string();
+        if status.contains("turn on NTP") { Ok(()) } else { Err(status) }
+    });
 }
 
 /// Returns a cluster with the right time, in which `work` ran while the clock was two hours ahead.

@@ -38,6 +38,7 @@ mod leases;
 mod lending;
 mod locks;
 mod machines;
+mod mappings;
 mod memory;
 mod metrics;
 mod monitor_disks;
@@ -68,6 +69,7 @@ mod slow_monitors;
 mod snapshot_readers;
 mod snapshots;
 mod space;
+mod stale_kernel;
 mod threads;
 mod upgrade;
 mod volumes;
@@ -112,6 +114,8 @@ const TESTS: &[(&str, &[Test])] = &[
     ("lending", lending::TESTS),
     ("janitor", janitor::TESTS),
     ("encryption", encryption::TESTS),
+    ("mappings", mappings::TESTS),
+    ("stale_kernel", stale_kernel::TESTS),
     ("memory", memory::TESTS),
     ("nodes", nodes::TESTS),
     ("overlay_failover", overlay_failover::TESTS),

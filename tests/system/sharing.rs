@@ -8,7 +8,6 @@ use std::sync::Barrier;
 use std::thread;
 use std::time::Duration;
 
-use crate::common::cluster::text;
 use crate::common::daemons::need_resend;
 use crate::common::files::Random;
 use crate::common::mounts::{count, shell, two_mounts};
@@ -21,7 +20,6 @@ use crate::seeded::shared::Phase;
 tests![
     racing_programs_get_no_errors_and_no_timeouts,
     a_racing_creation_opens_no_forbidden_file,
-    mapped_writers_of_one_page_cause_a_warning,
     a_mapping_shows_a_local_write_that_has_waited,
     a_second_read_comes_from_the_page_cache,
     a_chown_of_a_shared_file_needs_one_request,
@@ -57,28 +55,6 @@ fn a_racing_creation_opens_no_forbidden_file() {
             Err(error) => assert_eq!(error.kind(), ErrorKind::PermissionDenied),
         }
     }
-}
-
-fn mapped_writers_of_one_page_cause_a_warning() {
-    let (cluster, one, two) = two_mounts();
-    let map = |mount: &Path| {
-        let file = File::options().read(true).write(true).open(mount.join("file")).expect("opened");
-        Mapping::of(&file, 100, libc::MAP_SHARED).expect("mapped")
-    };
-    fs::write(one.join("file"), [0; 100]).expect("written");
-    let mappings = [map(&one), map(&two)];
-    for mapping in &mappings {
-        mapping.write(0, b"taking turns is safe");
-        mapping.sync().expect("synced");
-    }
-    assert!(!cluster.mount_log().contains("through mmap"));
-    mappings.iter().for_each(|mapping| drop(mapping.bytes(0, 1)));
-    mappings.iter().zip([0, 50]).for_each(|(mapping, at)| mapping.write(at, b"both are dirty"));
-    mappings.iter().try_for_each(Mapping::sync).expect("synced");
-    let page = text(&cluster.okapifs(&["metrics"]));
-    let mut counts = page.lines().filter(|line| line.starts_with("okapifs_mapped_conflicts_total"));
-    assert!(counts.any(|line| line.ends_with(" 1")), "{page}");
-    assert_eq!(cluster.mount_log().matches("through mmap").count(), 1);
 }
 
 fn a_mapping_shows_a_local_write_that_has_waited() {

@@ -20,8 +20,6 @@ pub(crate) struct FileMap {
     extents: BTreeMap<u64, Placed>,
     /// The ranges that are fully known, as start → end. They neither overlap nor touch.
     known: BTreeMap<u64, u64>,
-    /// How often another mount's change has replaced a known version.
-    foreign_changes: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -40,17 +38,11 @@ impl FileMap {
         self.dv
     }
 
-    pub(crate) fn foreign_changes(&self) -> u64 {
-        self.foreign_changes
-    }
-
     /// Switches the map to the monitors' version. If that differs, another mount has changed the
     /// file, and the map is emptied.
     pub(crate) fn at_version(&mut self, dv: DataVersion) {
         if self.dv != dv {
-            let was_known = self.dv != DataVersion::default();
-            let foreign_changes = self.foreign_changes + u64::from(was_known);
-            *self = Self { dv, foreign_changes, ..Self::default() };
+            *self = Self { dv, ..Self::default() };
         }
     }
 

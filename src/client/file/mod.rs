@@ -1,7 +1,8 @@
 //! The client's state for one file: its grant, its map, and its uncommitted data.
 //!
 //! [`Grant`], [`Pin`] and [`PageLease`] are independent state machines, each with a diagram.
-//! [`change`] guards the state, and the other files of this folder are pure.
+//! [`change`] guards the state, [`pages`] keeps its own rows in the journal, and the other files of
+//! this folder are pure.
 //!
 //! The state lock is held only briefly, and never across a wait. Use [`File::when`] to wait.
 
@@ -9,12 +10,14 @@ pub(crate) mod change;
 pub(crate) mod dirty_attrs;
 pub(crate) mod grant;
 pub(crate) mod page_lease;
+pub(crate) mod pages;
+pub(crate) mod patch;
 pub(crate) mod pin;
 pub(crate) mod tenure;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,13 +34,16 @@ use crate::content::layers::{Layers, Source};
 use crate::content::{BLOCK64, block_start, shared};
 use crate::file::grant::{Grant, Privileges};
 use crate::file::page_lease::PageLease;
+use crate::file::pages::Pages;
 use crate::file::pin::Pin;
 use crate::file::tenure::Tenure;
 use crate::journal::Journal;
 use crate::losses::file::FileLosses;
 use crate::session::change_error::ChangeError;
 use crate::session::contact::GrantTerm;
-use okapifs_protocol::types::{Attr, Ino, SessionId, StripePiece, Timestamp, VolumeId};
+use okapifs_protocol::types::{
+    Attr, DataVersion, Ino, SessionId, StripePiece, Timestamp, VolumeId,
+};
 use okapifs_protocol::wire::lost_attrs::LostAttrs;
 use okapifs_protocol::wire::mutations::HeldAttrs;
 use okapifs_protocol::wire::queries::MapSlice;
@@ -56,8 +62,6 @@ pub struct File {
     /// The number of the last check of `dv`; see [`read::reader`](super::read::reader).
     pub(crate) checked: tokio::sync::Mutex<u64>,
     pub(crate) next_check: AtomicU64,
-    /// The number of the kernel's reads that have started, and the number that have been answered.
-    pub(crate) reads: [AtomicU64; 2],
 }
 
 #[derive(Debug, Default)]
@@ -95,6 +99,8 @@ pub struct FileState {
     /// The number of handles open for reading. The kernel caches the pages read through them.
     pub(crate) readers: u32,
     pub(crate) lease: PageLease,
+    /// Present while the file is open for reading and writing, or has patches.
+    pub(crate) pages: Option<Box<Pages>>,
     pub(crate) pin: Pin,
     /// The file's last name was removed, so nothing needs to be committed once it is closed.
     pub(crate) gone: bool,
@@ -125,13 +131,11 @@ impl File {
             order: tokio::sync::Mutex::default(),
             checked: tokio::sync::Mutex::default(),
             next_check: AtomicU64::new(1),
-            reads: Default::default(),
         })
     }
 
-    /// Counts a read of the kernel as answered.
+    /// Wakes the tasks that wait for a read of the kernel to be answered.
     pub(crate) fn end_read(&self) {
-        self.reads[1].fetch_add(1, Ordering::SeqCst);
         self.changed.notify_waiters();
     }
 
@@ -157,6 +161,11 @@ impl File {
     /// Waits until everything that was written up to `moment` is committed or lost.
     pub(crate) async fn when_flushed(&self, moment: Duration) {
         self.when(|state| state.is_flushed(moment).then_some(())).await;
+    }
+
+    /// Waits until all written-back pages are buffered or parked.
+    pub(crate) async fn when_merged(&self) {
+        self.when(|state| (!state.has_patches()).then_some(())).await;
     }
 
     /// Waits until the file has no frozen data and every command about it has been answered.
@@ -219,6 +228,15 @@ impl FileState {
             && self.frozen.is_empty()
             && self.grant.replay().is_none()
             && self.cut().and_then(Cut::oldest).is_none()
+    }
+
+    pub(crate) fn has_patches(&self) -> bool {
+        self.pages.as_ref().is_some_and(|pages| !pages.patches().is_empty())
+    }
+
+    /// Returns true if a written-back page cannot overwrite bytes that it has not seen.
+    pub(crate) fn takes_whole_pages(&self) -> bool {
+        self.pages.as_ref().is_some_and(|pages| pages.is_exact() && pages.patches().is_empty())
     }
 
     /// Like [`Self::is_clean`], but considers only data written up to `moment`. A cut counts as
@@ -400,26 +418,43 @@ impl FileState {
             // file.
             (self.session, self.users) = (session, 0);
         }
-        self.map.at_version(attr.dv);
+        self.at_version(attr.dv);
         // There is no data beyond the end of the file, even if that part of the map was never
         // fetched.
         self.map.punch(&(attr.size.next_multiple_of(BLOCK64)..u64::MAX));
         self.rebase(attr);
     }
 
+    /// Stores attributes from the monitors, unless this mount may know newer ones. Returns true if
+    /// it has stored them.
+    pub(crate) fn learn_attr(&mut self, attr: Attr) -> bool {
+        let is_current = matches!(self.grant, Grant::None) && attr.dv >= self.map.dv();
+        if is_current {
+            self.at_version(attr.dv);
+            self.rebase(attr);
+        }
+        is_current
+    }
+
     /// Stores a prefetched map. It is validated again before use, so it only saves a transfer.
     pub(crate) fn learn_map(&mut self, told: MapSlice) {
-        if matches!(self.grant, Grant::None) && told.attr.dv >= self.map.dv() {
-            self.map.at_version(told.attr.dv);
-            self.rebase(told.attr);
-            if told.extents.is_some_and(|extents| !self.map.install(extents)) {
-                self.map.forget();
-            }
+        if self.learn_attr(told.attr) && told.extents.is_some_and(|it| !self.map.install(it)) {
+            self.map.forget();
         }
+    }
+
+    /// Switches to the monitors' version. If that differs, another mount has changed the file.
+    pub(crate) fn at_version(&mut self, dv: DataVersion) {
+        if let Some(pages) = &mut self.pages {
+            pages.advance(self.map.dv());
+            pages.learn(dv);
+        }
+        self.map.at_version(dv);
     }
 
     /// Forgets the map and the attributes, including their version.
     pub(crate) fn forget(&mut self) {
+        self.pages.iter_mut().for_each(|pages| pages.advance(self.map.dv()));
         (self.map, self.base) = (FileMap::default(), None);
     }
 

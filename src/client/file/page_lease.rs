@@ -16,8 +16,13 @@
 //! A write through the page cache can keep one page locked while it waits for the grant. The grant
 //! may be waiting for this recall, or for a mount that is in the same state. Both stages therefore
 //! skip that page.
+//!
+//! A read also waits while it would fill a page without the data of a waiting write or of a patch.
+//! A waiting read keeps its pages locked, but they hold no data yet, so both stages skip them too.
 
 use std::ops::Range;
+
+use crate::content::shared;
 
 #[derive(Debug, Default)]
 pub(crate) struct PageLease {
@@ -26,6 +31,10 @@ pub(crate) struct PageLease {
     recalls: u64,
     /// The pages that waiting writes may have locked.
     written: Vec<Range<u64>>,
+    /// The bytes that the kernel has copied into its pages for writes that are waiting.
+    copied: Vec<Range<u64>>,
+    /// The pages of waiting reads.
+    blocked: Vec<Range<u64>>,
 }
 
 /// The parts of a range in which waiting calls have locked some pages.
@@ -55,9 +64,8 @@ enum Stage {
     /// recall.
     Draining(Range<u64>),
     /// The kernel is dropping the recorded pages. New reads wait until the lease is returned, and
-    /// then request it again. A waiting read keeps its pages locked, which would block the
-    /// invalidation. Those pages hold no data yet, so their ranges are recorded here and skipped.
-    Blocking(Vec<Range<u64>>),
+    /// then request it again.
+    Blocking,
 }
 
 impl PageLease {
@@ -70,6 +78,10 @@ impl PageLease {
     /// monitors' view of the file cannot change, because any writer is waiting for this mount.
     pub(crate) fn recall(&self) -> Option<u64> {
         matches!(self.state, State::Recalled(..)).then_some(self.recalls)
+    }
+
+    pub(crate) fn recalls(&self) -> u64 {
+        self.recalls
     }
 
     /// Records that the monitors have given us a lease, unless it is being recalled. Returns true
@@ -104,7 +116,7 @@ impl PageLease {
     /// Starts the second stage. Returns the range that was read during the first, if any.
     pub(crate) fn block_reads(&mut self) -> Option<Range<u64>> {
         let State::Recalled(stage, _) = &mut self.state else { return None };
-        let before = std::mem::replace(stage, Stage::Blocking(Vec::new()));
+        let before = std::mem::replace(stage, Stage::Blocking);
         let Stage::Draining(read) = before else { return None };
         Some(read).filter(|read| !read.is_empty())
     }
@@ -114,40 +126,48 @@ impl PageLease {
     }
 
     /// Registers a read into the page cache. Returns `None` if the read must wait.
-    pub(crate) fn begin_caching(&mut self, range: &Range<u64>) -> Option<()> {
-        let State::Recalled(stage, _) = &mut self.state else { return Some(()) };
-        match stage {
-            Stage::Draining(read) if read.is_empty() => *read = range.clone(),
-            Stage::Draining(read) => *read = read.start.min(range.start)..read.end.max(range.end),
-            Stage::Blocking(waiting) => {
-                if !waiting.contains(range) {
-                    waiting.push(range.clone());
-                }
-                return None;
+    pub(crate) fn begin_caching(&mut self, range: &Range<u64>, has_patches: bool) -> Option<()> {
+        self.blocked.retain(|other| other != range);
+        let is_blocking = matches!(self.state, State::Recalled(Stage::Blocking, _));
+        if is_blocking || has_patches || self.is_being_written(range) {
+            self.blocked.push(range.clone());
+            return None;
+        }
+        match &mut self.state {
+            State::Recalled(Stage::Draining(read), _) if Range::is_empty(read) => {
+                *read = range.clone();
             }
+            State::Recalled(Stage::Draining(read), _) => {
+                *read = read.start.min(range.start)..read.end.max(range.end);
+            }
+            _ => {}
         }
         Some(())
     }
 
-    /// Registers a page that a write may keep locked until [`Self::end_write`].
-    pub(crate) fn begin_write(&mut self, page: Range<u64>) {
-        self.written.push(page);
+    pub(crate) fn is_being_written(&self, range: &Range<u64>) -> bool {
+        self.copied.iter().any(|copied| !shared(copied, range).is_empty())
     }
 
-    pub(crate) fn end_write(&mut self, page: &Range<u64>) {
-        if let Some(at) = self.written.iter().position(|other| other == page) {
-            self.written.swap_remove(at);
+    /// Registers a write through the page cache, and the page that it may keep locked, until
+    /// [`Self::end_write`].
+    pub(crate) fn begin_write(&mut self, bytes: Range<u64>, page: Option<Range<u64>>) {
+        self.copied.push(bytes);
+        self.written.extend(page);
+    }
+
+    pub(crate) fn end_write(&mut self, bytes: &Range<u64>, page: Option<&Range<u64>>) {
+        for (all, range) in [(&mut self.copied, Some(bytes)), (&mut self.written, page)] {
+            if let Some(at) = all.iter().position(|other| Some(other) == range) {
+                all.swap_remove(at);
+            }
         }
     }
 
     /// Returns `None` unless waiting calls have locked some of these pages.
     pub(crate) fn without_waiting(&self, pages: &Range<u64>) -> Option<Unlocked> {
-        let reads = match &self.state {
-            State::Recalled(Stage::Blocking(reads), _) => reads.as_slice(),
-            _ => &[],
-        };
         let is_among = |locked: &&Range<u64>| locked.start < pages.end && pages.start < locked.end;
-        let mut waiting = reads.iter().chain(&self.written).filter(is_among).peekable();
+        let mut waiting = self.blocked.iter().chain(&self.written).filter(is_among).peekable();
         waiting.peek()?;
         let mut left = vec![pages.clone()];
         for locked in waiting {
@@ -171,9 +191,9 @@ mod tests {
     fn a_recall_records_reads_and_then_blocks_them() {
         let mut lease = PageLease::default();
         lease.begin_recall();
-        assert!(!lease.obtained() && lease.begin_caching(&(2..8)).is_some());
+        assert!(!lease.obtained() && lease.begin_caching(&(2..8), false).is_some());
         assert_eq!(lease.block_reads(), Some(2..8));
-        assert_eq!(lease.begin_caching(&(4..6)), None);
+        assert_eq!(lease.begin_caching(&(4..6), false), None);
         let unlocked = Unlocked { free: vec![2..4, 6..8], written: Vec::new() };
         assert_eq!(lease.without_waiting(&(2..8)), Some(unlocked));
         lease.end_recall();
@@ -183,7 +203,7 @@ mod tests {
     #[test]
     fn both_stages_skip_the_page_of_a_write_that_began_before_the_recall() {
         let (mut lease, page) = (PageLease::default(), 4..6);
-        lease.begin_write(page.clone());
+        lease.begin_write(4..5, Some(page.clone()));
         lease.begin_recall();
         for _stage in 0..2 {
             let unlocked = Unlocked { free: vec![0..4, 6..8], written: vec![page.clone()] };
@@ -191,7 +211,10 @@ mod tests {
             assert_eq!(lease.without_waiting(&(6..8)), None);
             lease.block_reads();
         }
-        lease.end_write(&page);
+        assert_eq!(lease.begin_caching(&page, false), None);
+        lease.end_write(&(4..5), Some(&page));
+        lease.end_recall();
+        assert_eq!(lease.begin_caching(&page, false), Some(()));
         assert_eq!(lease.without_waiting(&(0..8)), None);
     }
 }

@@ -21,6 +21,17 @@ impl Files {
         }
     }
 
+    pub(crate) fn has_pages(&self, ino: Ino) -> bool {
+        self.find(ino).is_some_and(|file| file.state().pages.is_some())
+    }
+
+    pub(crate) fn audit_pages(&self, audit: &mut Audit) {
+        audit.allow_only(|ino| self.has_pages(Ino(ino)));
+        for file in self.all() {
+            file.state().pages.iter().for_each(|pages| pages.audit(audit));
+        }
+    }
+
     pub(crate) fn audit_handles(&self, audit: &mut Audit) {
         audit.allow_only(|number| self.handles.read().contains_key(&number));
         for open in self.all_open() {

@@ -1,10 +1,11 @@
 //! The client's tables of files and open handles, and the pins that keep open files from being
 //! freed.
 
+mod mapped;
 mod rows;
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use tokio::sync::mpsc;
 
 use super::file::change::FileRow;
 use super::file::grant::Grant;
+use super::file::pages::Pages;
 use super::file::{File, FileState};
 use super::fs::args::{Handle, OpenMode};
 use super::journal::{Journal, requests};
@@ -63,7 +65,6 @@ pub struct Reading(Arc<OpenFile>);
 impl Reading {
     pub(crate) fn new(open: Arc<OpenFile>) -> Self {
         open.reads[0].fetch_add(1, Ordering::SeqCst);
-        open.file.reads[0].fetch_add(1, Ordering::SeqCst);
         Self(open)
     }
 }
@@ -113,6 +114,9 @@ pub struct Files {
     extents_loaded: AtomicUsize,
     /// Inodes that are losing a name on this mount. `None` stands for an unknown inode.
     unlinking: Mutex<Vec<Option<Ino>>>,
+    /// The files whose patches a task is merging.
+    pub(crate) merging: Mutex<BTreeMap<Ino, Arc<File>>>,
+    pub(crate) mapped_conflicts: AtomicU64,
 }
 
 /// A guard for the removal of a name: see [`Files::unlinking`].
@@ -146,6 +150,8 @@ impl Files {
             extents_max,
             extents_loaded: AtomicUsize::new(0),
             unlinking: Mutex::default(),
+            merging: Mutex::default(),
+            mapped_conflicts: AtomicU64::new(0),
         };
         (Arc::new(files), pins)
     }
@@ -254,6 +260,11 @@ impl Files {
             let mut state = file.change();
             state.handles += 1;
             state.readers += u32::from(mode.read);
+            if mode.is_mappable() {
+                let version = state.map.dv();
+                let open = || Pages::open(file.ino, &self.journal, version);
+                state.pages.get_or_insert_with(open).mappers += 1;
+            }
             if let Some(generation) = pin {
                 state.pin.confirmed(generation);
             }
@@ -280,6 +291,12 @@ impl Files {
         let mut state = open.file.change();
         state.handles -= 1;
         state.readers -= u32::from(open.mode.read);
+        if let Some(pages) = state.pages.as_mut().filter(|_| open.mode.is_mappable()) {
+            pages.mappers -= 1;
+            if !self.merging.lock().contains_key(&open.file.ino) {
+                state.pages.take_if(|pages| pages.close_if_unused());
+            }
+        }
         state.used = now;
         self.unpin_if_unused(open.file.ino, &mut state);
         (state.handles == 0).then(|| Arc::clone(&open.file))
@@ -381,13 +398,14 @@ impl Files {
         }
     }
 
-    /// Periodically forgets files that are no longer needed, and maps that writes have grown beyond
-    /// the limit. Never returns.
-    pub(crate) async fn sweep(self: Arc<Self>, session: Arc<Session>) {
+    /// Periodically forgets files that are no longer needed, and the maps and checksums that have
+    /// grown beyond their limits. Never returns.
+    pub(crate) async fn sweep(self: Arc<Self>, session: Arc<Session>, checksum_groups: usize) {
         loop {
             tokio::time::sleep(IDLE_TIMEOUT / 2).await;
             self.forget_idle(session.monotonic(), |ino| session.leases.cache.lock().contains(ino));
             self.trim_maps();
+            self.age_pages(&session.leases, checksum_groups);
         }
     }
 

@@ -6,11 +6,12 @@ use bincode::{Decode, Encode};
 
 use super::{CREATION, Files, OpenFile};
 use crate::file::change::FileRow;
+use crate::file::pages::Pages;
 use crate::fs::args::{Handle, OpenMode};
 use crate::journal::{Journal, tables};
 use crate::losses::file::{FileLosses, Seen};
 use crate::snapshot_dir::SnapshotDirs;
-use okapifs_protocol::types::Ino;
+use okapifs_protocol::types::{DataVersion, Ino};
 
 #[derive(Debug, Encode, Decode)]
 pub(super) struct HandleRow {
@@ -62,6 +63,10 @@ impl Files {
             (state.is_referred, state.gone) = (row.is_referred, row.gone);
             state.losses = FileLosses::inherited(row.failures, row.replay_losses);
         }
+        for ino in Pages::recorded(&self.journal) {
+            self.get(ino).change().pages =
+                Some(Pages::open(ino, &self.journal, DataVersion::default()));
+        }
         for (number, row) in self.journal.all::<HandleRow>() {
             let file = self.get(row.ino);
             let open = self.open_as(Handle(number), &file, row.mode, None, past.hold(row.ino));
@@ -71,6 +76,9 @@ impl Files {
                 // The kernel's pages are then dropped before the session is attached.
                 file.change().lease.obtained();
             }
+        }
+        for ino in Pages::recorded(&self.journal) {
+            self.get(ino).change().pages.take_if(|pages| pages.close_if_unused());
         }
     }
 }

@@ -36,11 +36,21 @@ pub struct OpenMode {
     pub no_atime: bool,
 }
 
+impl OpenMode {
+    /// Returns true if a program can change the file through a mapping of this handle.
+    pub fn is_mappable(self) -> bool {
+        self.read && self.write
+    }
+}
+
 /// The position of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Place {
     /// At this offset.
     At(u64),
+    /// At this offset, which the kernel may believe to be the end of the file. If it is not, the
+    /// write fails with [`Errno::NotTried`](okapifs_protocol::types::Errno::NotTried).
+    AtEnd(u64),
     /// At the end of the file (`O_APPEND`). For an append, the offset is the kernel's idea of the
     /// end of the file. Any other offset means that the program wants this one write to go there
     /// (`RWF_NOAPPEND`).
@@ -53,19 +63,17 @@ pub enum Place {
 }
 
 impl Place {
-    /// The minimum length, in bytes, of the first piece of an append that is too large for one
-    /// request. The pieces may arrive in any order.
-    const PIECE: u64 = (1 << 20) - 4096;
+    pub(super) fn misses_end(self, size: u64) -> bool {
+        matches!(self, Self::AtEnd(offset) if offset != size)
+    }
 
     /// Returns the offset to write at in a file of `size` bytes. An ambiguous write counts as an
     /// append, so that it cannot overwrite data that another writer has just appended.
     pub(super) fn offset(self, size: u64) -> u64 {
         match self {
-            Self::At(offset) => offset,
+            Self::At(offset) | Self::AtEnd(offset) => offset,
             Self::End { offset, known: Some((lowest, highest)) } => {
-                let is_within = offset < lowest;
-                let is_beyond = (lowest, highest) == (size, size) && offset < size + Self::PIECE;
-                if is_within || is_beyond { offset } else { size }
+                if (lowest..=highest).contains(&offset) { size } else { offset }
             }
             Self::End { known: None, .. } => size,
         }
@@ -164,8 +172,7 @@ mod tests {
         assert_eq!(place(100, Some((100, 100)), 150), 150);
         assert_eq!(place(120, Some((100, 150)), 150), 150, "either may be meant");
         assert_eq!(place(7, Some((100, 150)), 180), 7);
-        // The second piece of an append.
-        assert_eq!(place(100 + (1 << 20), Some((100, 100)), 100), 100);
+        assert_eq!(place(1 << 30, Some((100, 100)), 100), 1 << 30);
         assert_eq!(place(7, None, 100), 100);
         assert_eq!(Place::At(7).offset(100), 7);
     }

@@ -287,6 +287,18 @@ impl Fs {
         }
     }
 
+    /// Runs a step under a file's grant, and returns the attributes that it has left.
+    pub async fn prepare_alone(&self, step: Preparation<'_>, ino: Ino) -> Result<Attr, Errno> {
+        self.must_be_writable()?;
+        let file = &self.files.get(ino);
+        let attempt = |session| self.while_held(step, session, file, self.attr(ino).err_into());
+        self.session.change(Effect::Adds(&[]), attempt).await
+    }
+
+    pub fn has_grant(&self, ino: Ino) -> bool {
+        self.files.find(ino).is_some_and(|file| file.state().grant.is_held())
+    }
+
     /// Takes the exclusive grant of a file. While the guard lives, no other mount can change the
     /// file's content or attributes.
     pub async fn hold(&self, ino: Ino) -> Result<GrantGuard, Errno> {

@@ -1,5 +1,7 @@
 //! Operations on file handles: open, read, sync and close.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -7,8 +9,8 @@ use bytes::Bytes;
 
 use super::{Fs, Handle, OpenMode};
 use crate::deferred_ops::delegations::DeferredOps;
-use crate::file::File;
 use crate::file::grant::Grant;
+use crate::file::{File, FileState};
 use crate::files::{OpenFile, Reading};
 use crate::losses::Call;
 use crate::losses::file::{FileCall, Seen};
@@ -27,6 +29,10 @@ impl Fs {
         }
         let file = self.files.get(ino);
         file.when(|state| (!matches!(state.grant, Grant::Releasing(_))).then_some(())).await;
+        if let Some(attr) = self.session.cached_attr(ino).filter(|_| open.is_mappable()) {
+            // The kernel keeps its pages only if they are of this version.
+            file.change().learn_attr(attr);
+        }
         // Create the handle first, so that a concurrent close cannot drop an existing pin, and an
         // unlink cannot discard dirty data.
         let handle = match self.files.opened_earlier() {
@@ -58,9 +64,41 @@ impl Fs {
         let range = offset..offset.saturating_add(u64::from(size));
         // This attempt wakes the invalidation even if it fails, because the invalidation must not
         // wait for the pages that this read has locked.
-        if open.file.change().lease.begin_caching(&range).is_none() {
-            open.file.change_when(|state| state.lease.begin_caching(&range)).await;
+        let begin = |state: &mut FileState| {
+            let has_patches = state.has_patches();
+            state.lease.begin_caching(&range, has_patches)
+        };
+        if begin(&mut open.file.change()).is_none() {
+            open.file.change_when(begin).await;
         }
+    }
+
+    /// Like [`Self::read`], for a read that fills the kernel's pages.
+    pub async fn read_pages(
+        &self,
+        handle: Handle,
+        offset: u64,
+        size: u32,
+    ) -> Result<Vec<Bytes>, Errno> {
+        self.begin_caching(handle, offset, size).await;
+        let (open, range) =
+            (self.files.handle(handle)?, offset..offset.saturating_add(size.into()));
+        Ok(fill_pages(&open.file, range.clone(), self.read_range(&open, range).await?))
+    }
+
+    /// Like [`Self::try_read`], for a read that fills the kernel's pages.
+    pub fn try_read_pages(
+        &self,
+        handle: Handle,
+        offset: u64,
+        size: u32,
+    ) -> Option<Result<Vec<Bytes>, Errno>> {
+        let (open, range) =
+            (self.files.handle(handle).ok()?, offset..offset.saturating_add(size.into()));
+        if open.file.state().lease.is_being_written(&range) {
+            return None;
+        }
+        Some(self.try_read(handle, offset, size)?.map(|parts| fill_pages(&open.file, range, parts)))
     }
 
     /// Returns a guard to keep until the read is answered. The kernel does not report the file as
@@ -72,13 +110,18 @@ impl Fs {
     /// Reads up to `size` bytes, as consecutive buffers. Returns fewer only at the end of the file.
     pub async fn read(&self, handle: Handle, offset: u64, size: u32) -> Result<Vec<Bytes>, Errno> {
         let open = self.files.handle(handle)?;
-        let range = offset..offset.saturating_add(u64::from(size));
-        self.fetch_next_files(open.file.ino, offset);
+        open.file.when_merged().await;
+        self.read_range(&open, offset..offset.saturating_add(size.into())).await
+    }
+
+    async fn read_range(&self, open: &OpenFile, range: Range<u64>) -> Result<Vec<Bytes>, Errno> {
+        let handle = open.handle;
+        self.fetch_next_files(open.file.ino, range.start);
         self.map_ahead(open.file.ino).await;
         let read = loop {
             let read = self.reader.read(&open.file, range.clone(), Some(&open.ahead)).await;
             // The data may come from a machine that has taken this handle's lock.
-            if !self.locks.is_undecided(&open) {
+            if !self.locks.is_undecided(open) {
                 break read;
             }
             self.locks.when_decided().await;
@@ -86,7 +129,7 @@ impl Fs {
         };
         self.check_handle(handle)?;
         if read.is_ok() {
-            self.accesses.note(&open);
+            self.accesses.note(open);
         }
         read
     }
@@ -117,6 +160,9 @@ impl Fs {
     /// it first waits until this mount's writes to the file are durable.
     pub async fn flush(&self, handle: Handle, durable: bool) -> Result<(), Errno> {
         let open = self.files.handle(handle)?;
+        if open.mode.write {
+            open.file.when_merged().await;
+        }
         // A file without a name can never be read again, so it need not be durable.
         if durable && !open.file.state().gone {
             self.flusher.flush(&open.file).await;
@@ -176,6 +222,7 @@ impl Fs {
     /// Like [`Self::fsync`], but does not send the file's access time early.
     pub async fn fdatasync(&self, handle: Handle) -> Result<(), Errno> {
         let open = self.files.handle(handle)?;
+        open.file.when_merged().await;
         self.flusher.flush(&open.file).await;
         self.save_deferred_of(open.file.ino).await;
         let mut asked = self.save_dirty_attrs(&open.file).await;
@@ -194,6 +241,13 @@ impl Fs {
     /// Waits until the monitors have an inode and all deferred operations on it.
     pub(super) async fn save_deferred_of(&self, ino: Ino) {
         self.session.deferred.save(|deferred| deferred.last_of(ino)).await;
+    }
+
+    /// Returns the files that these threads have opened, and that are still open.
+    pub fn opened_by(&self, is_wanted: impl Fn(u32) -> bool) -> BTreeSet<Ino> {
+        let mut all = self.files.all_open();
+        all.retain(|open| open.opener.get().is_some_and(|(thread, _)| is_wanted(*thread)));
+        all.iter().map(|open| open.file.ino).collect()
     }
 
     /// Closes a handle.
@@ -269,6 +323,7 @@ impl Fs {
         let files = self.files.all();
         let before: Vec<u64> = files.iter().map(failures).collect();
         let losses = self.session.losses().count();
+        self.files.when_merged().await;
         self.flusher.flush_all(&files).await;
         self.save_all_deferred(losses).await?;
         let failed = files.iter().zip(before).any(|(file, before)| failures(file) > before);
@@ -360,4 +415,12 @@ impl Fs {
         let open = self.files.handle(handle)?;
         Ok((Arc::clone(&open.file), open.file.ino))
     }
+}
+
+/// Returns the content for the kernel's pages, and remembers it as their base.
+fn fill_pages(file: &File, range: Range<u64>, mut parts: Vec<Bytes>) -> Vec<Bytes> {
+    if let Some(pages) = &mut file.change().pages {
+        pages.fill(range, &mut parts);
+    }
+    parts
 }

@@ -25,12 +25,13 @@ use super::{Fs, Handle, Root, Started};
 use crate::config::View;
 use crate::deferred_ops::delegations::Unsaved;
 use crate::file::FileState;
+use crate::file::pages::Pages;
 use crate::journal::{Dump, Duty, Journal};
 use crate::session::contact::Contact;
 use crate::write::lost_found::LostFound;
 use crate::{reconnect, session};
 use okapifs_protocol::types::timing::KERNEL_TIMEOUT;
-use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::types::{DataVersion, Errno, Ino};
 use okapifs_runtime::system::lock::RunLock;
 use okapifs_runtime::system::panics;
 use okapifs_runtime::task;
@@ -41,6 +42,8 @@ pub(crate) const KERNEL_EXPIRY: Duration =
     KERNEL_TIMEOUT.saturating_add(Duration::from_millis(100));
 /// The delay after a freeze has failed because a background task had a change in flight.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
+
+const DIED: &str = "the mount's process has died";
 
 /// While this guard lives, the kernel has no names or attributes cached.
 pub struct Uncached<'a>(&'a Fs);
@@ -181,14 +184,17 @@ impl Fs {
     fn restore(&self) {
         self.removed.inherit();
         self.locks.wal.inherit();
+        self.locks.lmdb.inherit();
         self.root_seen.attr.lock().inherit();
         self.root_seen.space.lock().inherit();
         self.reconnector.inherit();
     }
 
     /// Continues the session that the predecessor has given up.
-    pub fn take_over(&self) {
+    pub fn take_over(self: &Arc<Self>) {
         self.session.unmute();
+        let patched = self.files.all().into_iter().filter(|file| file.state().has_patches());
+        patched.for_each(|file| self.start_merge(&file));
     }
 
     pub fn has_inherited(&self) -> bool {
@@ -208,7 +214,7 @@ impl Fs {
     /// Records a write error for each file whose mapped pages the kernel may have been writing
     /// back.
     pub fn fail_mappings(&self) {
-        for open in self.files.all_open().iter().filter(|open| open.mode.read && open.mode.write) {
+        for open in self.files.all_open().iter().filter(|open| open.mode.is_mappable()) {
             self.flusher.fail(open.file.ino, &mut open.file.change(), Errno::Io);
         }
     }
@@ -219,7 +225,11 @@ impl Fs {
 }
 
 fn is_saved(state: &FileState) -> bool {
-    state.is_clean() && state.users == 0 && state.changing == 0 && !state.grant.has_dirty_attrs()
+    state.is_clean()
+        && !state.has_patches()
+        && state.users == 0
+        && state.changing == 0
+        && !state.grant.has_dirty_attrs()
 }
 
 /// Parks the unsaved data of a journal from which no process will continue.
@@ -227,7 +237,13 @@ pub fn park(journal: &Journal, run_dir: &Path, mountpoint: &str) {
     let lost_found = LostFound::new(run_dir, mountpoint);
     let parked = panics::contain(|| {
         for (ino, _, replay) in journal.unsaved_data().iter().filter(|file| !file.2.is_empty()) {
-            lost_found.keep_now(*ino, replay, "the mount's process has died");
+            lost_found.keep_now(*ino, replay, DIED);
+        }
+        for ino in Pages::recorded(journal) {
+            let patches = Pages::open(ino, journal, DataVersion::default()).to_park(|_| true);
+            if !patches.is_empty() {
+                lost_found.keep_now(ino, &patches, DIED);
+            }
         }
         for (_, Unsaved { step, .. }) in journal.all() {
             log::error!("{} may be lost", reconnect::described(&step));

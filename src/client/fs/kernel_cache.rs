@@ -17,15 +17,17 @@ use okapifs_protocol::types::{Attr, DataVersion, FileKind, Ino};
 /// be deleted.
 const UNCHANGING: Duration = Duration::from_secs(1);
 
-/// A guard that makes recalls skip a page: see [`page_lease`](crate::file::page_lease).
-pub struct LockedPage {
+/// A guard for a write whose data the kernel has already copied into its pages: see
+/// [`page_lease`](crate::file::page_lease).
+pub struct CachedWrite {
     file: Arc<File>,
-    page: Range<u64>,
+    bytes: Range<u64>,
+    page: Option<Range<u64>>,
 }
 
-impl Drop for LockedPage {
+impl Drop for CachedWrite {
     fn drop(&mut self) {
-        self.file.change().lease.end_write(&self.page);
+        self.file.change().lease.end_write(&self.bytes, self.page.as_ref());
     }
 }
 
@@ -48,29 +50,17 @@ impl Fs {
         self.session.leases.cache.lock().attr_timeout(attr, now, term_end)
     }
 
-    /// Returns a guard for a write that may keep this page locked in the kernel until its reply.
-    pub fn lock_page(&self, ino: Ino, page: Range<u64>) -> LockedPage {
-        let file = self.files.get(ino);
-        file.change().lease.begin_write(page.clone());
-        LockedPage { file, page }
-    }
-
-    /// Runs a write whose data the kernel has already copied into these pages. While it waits for
-    /// another mount, the kernel may drop them and read them again, without that data. They are then
-    /// dropped once more.
-    pub async fn write_through<T>(
+    /// Returns a guard for a write through the page cache, which may keep a `page` locked in the
+    /// kernel until its reply.
+    pub fn begin_cached_write(
         &self,
         ino: Ino,
-        pages: Range<u64>,
-        write: impl Future<Output = T>,
-    ) -> T {
+        bytes: Range<u64>,
+        page: Option<Range<u64>>,
+    ) -> CachedWrite {
         let file = self.files.get(ino);
-        let (had_grant, answered) = (file.state().may_use(), file.reads[1].load(Ordering::SeqCst));
-        let written = write.await;
-        if !had_grant && file.reads[0].load(Ordering::SeqCst) > answered {
-            self.session.leases.drop_later(ino, vec![pages]);
-        }
-        written
+        file.change().lease.begin_write(bytes.clone(), page.clone());
+        CachedWrite { file, bytes, page }
     }
 
     /// Waits until the kernel has dropped the pages of a file that recalls have skipped.
@@ -79,11 +69,6 @@ impl Fs {
         let dropped = async { drop(skipped.wait_for(|inos| !inos.contains(&ino)).await) };
         // A page that takes longer is locked, and so has no data.
         timeout(PAGE_INVALIDATION_TIMEOUT, dropped).await.ok();
-    }
-
-    /// Returns a counter that rises when this mount learns that another has changed an open file.
-    pub fn foreign_changes(&self, ino: Ino) -> u64 {
-        self.files.find(ino).map_or(0, |file| file.state().map.foreign_changes())
     }
 
     /// Returns how often a recall has stopped waiting for the kernel to drop pages.

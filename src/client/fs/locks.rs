@@ -79,7 +79,11 @@ impl Fs {
         if ino.is_past() && lock.mode != Some(LockMode::Exclusive) {
             return Ok(self.locks.unrecorded(handle));
         }
-        self.locks.set(handle, lock.request(ino), wait, self.guards_wal()).await
+        let request = lock.request(ino);
+        match self.locks.lmdb.database_joined_by(&request) {
+            Some(database) => Box::pin(self.join_lmdb(handle, request, (database, wait))).await,
+            None => self.locks.set(handle, request, wait, self.guards_wal()).await,
+        }
     }
 
     /// Releases all fcntl(2) locks that a process has on a file, because it has closed one of its

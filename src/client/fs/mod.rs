@@ -11,6 +11,7 @@ pub(crate) mod acl_ids;
 pub(super) mod args;
 mod attrs;
 mod cluster;
+mod databases;
 pub(super) mod dirty_attrs;
 mod handles;
 mod handover;
@@ -23,8 +24,8 @@ mod referred;
 mod removed;
 mod requester;
 mod snapshots;
-mod sqlite;
 mod survey;
+mod write_back;
 mod writing;
 mod xattrs;
 
@@ -62,8 +63,8 @@ pub use locks::Lock;
 pub use prepare::{Preparation, Prepare};
 pub use requester::Requester;
 pub(super) use snapshots::keep_snapshots;
-pub use writing::Origin;
 
+pub use super::file::pages::Route;
 pub use super::snapshot_dir::SnapshotHold;
 
 /// A mounted filesystem.
@@ -175,6 +176,8 @@ impl Fs {
 
     /// Finds the root of the mount. The lock is kept for as long as the process lives.
     pub(super) async fn start(&self, view: &View, run_lock: RunLock) -> Result<(), ConnectError> {
+        // The first change already needs the cluster's time.
+        self.session.renew().await;
         let mut root = match view.root.filter(|_| view.snapshot.is_none()) {
             Some(root) => root,
             None => self.find_root().await?,

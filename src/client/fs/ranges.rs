@@ -48,8 +48,9 @@ impl Fs {
         let end = offset.checked_add(length).filter(|end| *end <= FILE_BYTES_MAX);
         let range = offset..end.ok_or(Errno::FileTooBig)?;
         let attempt = |session| self.allocate(first, session, handle, range.clone(), what);
-        let (_, ino) = self.file_of(handle)?;
+        let (file, ino) = self.file_of(handle)?;
         let _writing = self.locks.begin_write(ino);
+        self.before_change(&file).await?;
         match what {
             Allocate::Reserve { .. } => self.session.change(Effect::Adds(&[]), attempt).await,
             Allocate::Punch | Allocate::Zero { .. } => {
@@ -105,6 +106,7 @@ impl Fs {
     /// Finds the next data or the next hole.
     pub async fn lseek(&self, handle: Handle, offset: u64, whence: Seek) -> Result<u64, Errno> {
         let (file, _) = self.file_of(handle)?;
+        file.when_merged().await;
         let mut at = offset;
         let mut window = SEEK_WINDOW;
         loop {
@@ -170,8 +172,13 @@ impl Fs {
                 false => self.copy_between(step, session, &from, &to, range).await,
             }
         };
-        let _writing = self.files.ino_of(to).and_then(|ino| self.locks.begin_write(ino));
-        self.session.change(Effect::Adds(&[]), attempt).await
+        let (source, (target, ino)) = (self.files.handle(from)?, self.file_of(to)?);
+        let _writing = self.locks.begin_write(ino);
+        source.file.when_merged().await;
+        self.before_change(&target).await?;
+        let copied = self.session.change(Effect::Adds(&[]), attempt).await?;
+        self.accesses.note(&source);
+        Ok(copied)
     }
 
     async fn copy_between(
@@ -188,7 +195,9 @@ impl Fs {
         let _second_order = if is_one { None } else { Some(second.order.lock().await) };
         let is_unheld = from.state().grant.is_unheld();
         if is_unheld && !is_one {
-            let Attr { dv, size, volume, .. } = self.attr(range.from).await?;
+            let attr = self.attr(range.from).await?;
+            let Attr { dv, size, volume, .. } = attr;
+            from.change().learn_attr(attr);
             let op = |range| Op::CloneVersion { dv, range };
             match self.copy_unheld(step, session, (volume, size), to, range, op).await {
                 Err(ChangeError::Failed(Errno::Busy)) => {}
@@ -316,8 +325,38 @@ impl Fs {
             Ok((attr?, session))
         };
         let _writing = self.locks.begin_write(ino);
+        self.before_change(file).await?;
+        self.check_growth(ino, size).await?;
+        self.displace_last_block(file, size).await;
         let (attr, session) = self.session.change(Effect::Destroys(&[(ino, b"")]), attempt).await?;
         Ok(self.attr_after_change(attr, session).await)
+    }
+
+    /// Refuses to extend a file in a volume that has reached its quota. A mapping could fill the
+    /// new hole, and no quota refuses that.
+    async fn check_growth(&self, ino: Ino, size: u64) -> Result<(), Errno> {
+        let map = self.session.placement();
+        if size == 0 || !map.volumes.iter().any(|volume| volume.is_limited) {
+            return Ok(());
+        }
+        let attr = self.attr(ino).await?;
+        let grows = attr.size < size && map.volume(attr.volume).is_some_and(|it| it.is_limited);
+        match grows && self.space(ino).await?.free_bytes == 0 {
+            true => Err(Errno::OverQuota),
+            false => Ok(()),
+        }
+    }
+
+    /// Keeps the block that a truncation cuts, because the kernel then writes its page back.
+    async fn displace_last_block(&self, file: &Arc<File>, size: u64) {
+        let is_needed = file.state().pages.as_ref().is_some_and(|pages| !pages.is_exact());
+        if is_needed
+            && !size.is_multiple_of(BLOCK64)
+            && let Ok(content) = self.read_block(file, block_start(size)).await
+            && let Some(pages) = &mut file.change().pages
+        {
+            pages.displace(content);
+        }
     }
 
     /// Sets the size. The caller holds the file's `order` lock and grant.
@@ -418,6 +457,7 @@ impl Fs {
             let weight = state.buffer.weight();
             state.buffer.punch(&blocks);
             self.flusher.note(file, state, weight);
+            state.pages.iter_mut().for_each(|pages| pages.punch(&blocks));
             state.map.punch(&blocks);
             state.map.advance(attr.dv);
             state.set_mtime(Some(mtime));

@@ -9,6 +9,7 @@ use super::prepare::{Preparation, prepare};
 use super::{Fs, Handle, Place};
 use crate::content::layers::{Segment, Source};
 use crate::content::{BLOCK64, block_start};
+use crate::file::pages::Route;
 use crate::file::{File, FileState};
 use crate::files::OpenFile;
 use crate::journal::requests::{Receipt, Step, without_receipts};
@@ -23,16 +24,6 @@ use okapifs_runtime::sometimes;
 /// A write's mtime may be this many seconds ahead of the clock, so that it follows the file's ctime.
 const AHEAD_MAX_S: i64 = 1;
 
-/// The source of a write.
-#[derive(Clone, Copy)]
-pub enum Origin<'a> {
-    /// A program's call, with the work that must run first under the same grant.
-    Call(Preparation<'a>),
-    /// The kernel's writeback of mapped pages. It is never throttled, because a recall of any file
-    /// may be waiting behind it in the kernel's queue.
-    Mapping,
-}
-
 impl Fs {
     /// Writes all of `data` and returns its offset. On return the data is buffered, or durable if
     /// the handle or the write is `sync`.
@@ -43,14 +34,14 @@ impl Fs {
         data: Bytes,
         sync: bool,
     ) -> Result<u64, Errno> {
-        self.write_from(Origin::Call(None), handle, place, data, sync).await
+        self.write_after(None, (handle, Route::Direct), place, data, sync).await
     }
 
-    /// Like [`Self::write`], for a write of any origin.
-    pub async fn write_from(
+    /// Like [`Self::write`], but runs `first` under the same grant.
+    pub async fn write_after(
         &self,
-        origin: Origin<'_>,
-        handle: Handle,
+        first: Preparation<'_>,
+        (handle, route): (Handle, Route),
         place: Place,
         data: Bytes,
         sync: bool,
@@ -67,14 +58,17 @@ impl Fs {
                 return Ok(offset);
             }
             let _held = self.grants.hold(session, file).await?;
-            let range = range(place.offset(file.state().size()), data)?;
-            self.flusher.throttle(file, &range, matches!(origin, Origin::Call(_))).await;
-            if let Origin::Call(first) = origin {
-                prepare(first).await?;
+            let size = file.state().granted_size()?;
+            if place.misses_end(size) {
+                return Err(Errno::NotTried.into());
             }
-            self.write_granted(session, file, place, data).await
+            let range = range(place.offset(size), data)?;
+            self.flusher.throttle(file, &range, true).await;
+            prepare(first).await?;
+            self.write_granted(session, file, Some(route), place, data).await
         };
         let writing = self.locks.begin_write(file.ino);
+        self.before_change(file).await?;
         let written = self.session.change(Effect::Adds(&[]), attempt).await;
         drop(writing);
         // A single failure reports a loss, whichever check found it.
@@ -91,13 +85,16 @@ impl Fs {
     /// without waiting.
     pub fn try_write(
         &self,
-        handle: Handle,
+        (handle, route): (Handle, Route),
         place: Place,
         data: &[u8],
     ) -> Option<Result<u64, Errno>> {
         let open = self.files.handle(handle).ok()?;
         let OpenFile { file, mode, .. } = &*open;
         if mode.sync || !mode.write || !self.session.is_working() || self.session.read_only() {
+            return None;
+        }
+        if self.shared_lmdb_lock(file.ino).is_some() || self.locks.lmdb.is_lock_file(file.ino) {
             return None;
         }
         let _order = file.order.try_lock().ok()?;
@@ -107,6 +104,9 @@ impl Fs {
         let is_ready =
             state.may_use() && state.buffer.missing(&range, state.size()).next().is_none();
         if !is_ready
+            || place.misses_end(state.size())
+            || state.has_patches()
+            || route == Route::WriteBack && !state.takes_whole_pages()
             || self.has_future_ctime(&state)
             || open.has_missed_loss(&state)
             || !self.flusher.passes_throttle(&mut state, &range)
@@ -115,16 +115,23 @@ impl Fs {
         }
         let admission = self.flusher.admit(Demand::of(&state, blocks_of(&range)));
         let Admission::Go(_earmark) = admission else { return None };
-        self.put(file, &mut state, offset, data);
+        self.put(file, &mut state, Some(route), (place, offset), data);
         Some(Ok(offset))
     }
 
+    /// Waits until a file's content may be changed.
+    pub(super) async fn before_change(&self, file: &File) -> Result<(), Errno> {
+        file.when_merged().await;
+        Box::pin(self.admit_lmdb_writer(file.ino)).await
+    }
+
     /// Writes into the buffer and returns the offset. The caller holds the file's `order` lock and
-    /// grant.
-    async fn write_granted(
+    /// grant. A write without a `route` is a merged patch.
+    pub(super) async fn write_granted(
         &self,
         session: SessionId,
         file: &Arc<File>,
+        route: Option<Route>,
         place: Place,
         data: &[u8],
     ) -> Result<u64, ChangeError> {
@@ -137,7 +144,8 @@ impl Fs {
             self.save_dirty_attrs(file).await?;
             without_receipts(self.touch(session, file)).await?;
         }
-        let _earmark = self.earmark(file, &range).await?;
+        let _earmark =
+            self.earmark(file, &range, matches!(route, None | Some(Route::WriteBack))).await?;
         // No other write can run, but the flusher may freeze a run whose blocks were buffered a
         // moment ago. The check for missing blocks and the write must therefore happen under one
         // lock.
@@ -152,7 +160,7 @@ impl Fs {
                 let missing: Vec<u64> = state.buffer.missing(&range, state.size()).collect();
                 if missing.iter().all(is_read) {
                     self.fill(file, &mut state, &blocks);
-                    self.put(file, &mut state, offset, data);
+                    self.put(file, &mut state, route, (place, offset), data);
                     sometimes!("a write is buffered");
                     return Ok(offset);
                 }
@@ -173,16 +181,18 @@ impl Fs {
     }
 
     /// Waits for space for the blocks that a write may dirty. In a full volume, existing data may
-    /// still be overwritten.
+    /// still be overwritten, and mapped pages may exceed the quota.
     async fn earmark(
         &self,
         file: &Arc<File>,
         range: &Range<u64>,
+        is_mapped: bool,
     ) -> Result<Option<Earmark>, ChangeError> {
         let (demand, size) = {
             let state = file.state();
             (Demand::of(&state, blocks_of(range)), state.size())
         };
+        let demand = if is_mapped { demand.overdrawing() } else { demand };
         match self.flusher.wait_for_capacity(demand).await {
             Err(ChangeError::Failed(Errno::OverQuota)) if range.end <= size => {
                 let view = self.reader.view(file, range.clone()).await?;
@@ -207,7 +217,10 @@ impl Fs {
             return Ok(());
         }
         let zeros = vec![0; usize::try_from(range.end - range.start).expect("under two blocks")];
-        self.write_granted(session, file, Place::At(range.start), &zeros).await.map(drop)
+        // The kernel clears the same bytes in its pages.
+        self.write_granted(session, file, Some(Route::Cached), Place::At(range.start), &zeros)
+            .await
+            .map(drop)
     }
 
     /// Buffers the old content of blocks that a write covers only in part, unless they are buffered
@@ -221,18 +234,37 @@ impl Fs {
         self.flusher.note(file, state, before);
     }
 
-    fn put(&self, file: &Arc<File>, state: &mut FileState, offset: u64, data: &[u8]) {
+    fn put(
+        &self,
+        file: &Arc<File>,
+        state: &mut FileState,
+        mut route: Option<Route>,
+        (place, offset): (Place, u64),
+        data: &[u8],
+    ) {
+        if let Place::End { offset: assumed, .. } = place
+            && assumed != offset
+            && route == Some(Route::Cached)
+        {
+            // The kernel has copied an append into the wrong pages.
+            let wrong = assumed..assumed.saturating_add(data.len() as u64);
+            self.session.leases.drop_later(file.ino, vec![wrong]);
+            route = Some(Route::Direct);
+        }
+        let size = state.size();
+        if let Some((pages, route)) = state.pages.as_mut().zip(route) {
+            pages.write(route, (offset, data), (&state.buffer, size));
+        }
         let before = state.buffer.weight();
         state.last_write = self.session.monotonic();
         state.buffer.write(offset, data, state.last_write);
-        let size = state.size().max(offset + data.len() as u64);
-        state.set_size(size);
+        state.set_size(size.max(offset + data.len() as u64));
         state.set_mtime(Some(state.next_change(self.session.now())));
         self.session.journal.write(file.ino, state, offset..offset + data.len() as u64);
         self.flusher.note(file, state, before);
     }
 
-    async fn read_block(&self, file: &Arc<File>, block: u64) -> Result<Vec<u8>, Errno> {
+    pub(super) async fn read_block(&self, file: &Arc<File>, block: u64) -> Result<Vec<u8>, Errno> {
         debug_assert_eq!(block, block_start(block));
         let parts = self.reader.read(file, block..block + BLOCK64, None).await?;
         Ok(parts.concat())

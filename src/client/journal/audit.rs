@@ -15,7 +15,7 @@ use super::mutations::SlotRow;
 use super::rows::groups;
 use super::{Duty, Journal, JournaledMap, Row, Table};
 use crate::Fs;
-use okapifs_protocol::types::{SessionId, Slot, SlotSeq};
+use okapifs_protocol::types::{Ino, SessionId, Slot, SlotSeq};
 use okapifs_protocol::wire::encode_unbounded;
 
 pub struct Audit {
@@ -87,6 +87,11 @@ impl Audit {
             WalHandles => locks.wal.audit_hazards(self),
             LostOwners => locks.wal.audit_lost_owners(self),
             RollbackJournals => locks.wal.audit_journals(self),
+            LmdbLockFiles => locks.lmdb.audit_lock_files(self),
+            LmdbDataFiles => locks.lmdb.audit_data_files(self),
+            Provenances => files.audit_pages(self),
+            // `audit_pages` compares their rows.
+            PageSums | Patches | PrivatePages => self.allow_only(|ino| files.has_pages(Ino(ino))),
             // Only a reconnect reclaims locks.
             _BorrowedLocks | ReclaimedLocks => self.allow_only(|_| false),
             Attempts | Receipts => self.allow_only(|id| session.requests.unreturned().contains(&id)),
@@ -128,6 +133,19 @@ impl Audit {
         self.compare_all(
             recorded.iter().map(|(key, row)| (*key, Encoded(row))),
             live.into_iter().map(|(key, row)| (key, Encoded(row))),
+        );
+    }
+
+    /// Requires a group to have exactly these rows.
+    pub(crate) fn compare_group<'a, R: Row<Key = (u64, u64)> + Debug + 'a>(
+        &mut self,
+        number: u64,
+        live: impl IntoIterator<Item = (&'a u64, &'a R)>,
+    ) {
+        let recorded: Vec<(u64, R)> = self.journal.read(|rows| rows.group(number).collect());
+        self.compare_all(
+            recorded.iter().map(|(key, row)| ((number, *key), Encoded(row))),
+            live.into_iter().map(|(key, row)| ((number, *key), Encoded(row))),
         );
     }
 

@@ -103,6 +103,12 @@ pub enum Table {
     RollbackJournals,
     LossReports,
     LostOwners,
+    Provenances,
+    PageSums,
+    Patches,
+    PrivatePages,
+    LmdbLockFiles,
+    LmdbDataFiles,
 }
 
 /// The numbers beside the rows. The next release reads `Duty` and `Successor` during an upgrade.

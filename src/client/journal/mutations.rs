@@ -181,6 +181,15 @@ impl Rows {
             self.put(step.key(request), &receipt);
         }
         match (&sent.op, reply) {
+            (Op::Acquire { ino }, Reply::Inode(attr)) => self.note_granted_version(*ino, attr.dv),
+            (op, Reply::Inode(attr))
+                if op.discarded_range().is_some() || matches!(step_of(op), Some(Step::Content)) =>
+            {
+                self.note_own_version(attr.ino, attr.dv);
+            }
+            _ => {}
+        }
+        match (&sent.op, reply) {
             (Op::Commit(commit), Reply::Committed(outcomes)) => self.committed(commit, outcomes),
             (Op::Release { ino }, _) => self.released(*ino),
             (Op::SetHeld(sets), _) => {
@@ -207,7 +216,9 @@ impl Rows {
             (Op::Reserve(wanted), Reply::Reserved { bytes: 0 }) => {
                 self.remove::<Reservation>(wanted.volume.0);
             }
-            (Op::Reserve(wanted), _) => self.put(wanted.volume.0, &Reservation(wanted.volume)),
+            (Op::Reserve(wanted) | Op::Overdraw(wanted), _) => {
+                self.put(wanted.volume.0, &Reservation(wanted.volume));
+            }
             (_, Reply::Removed(removed) | Reply::Renamed { replaced: Some(removed), .. })
                 if removed.is_gone() && self.get::<DirtyFile>(removed.attr.ino).is_some() =>
             {
@@ -280,6 +291,7 @@ impl Rows {
             | Op::Release { .. }
             | Op::SetMd5 { .. }
             | Op::Reserve(_)
+            | Op::Overdraw(_)
             | Op::Lock(_)
             | Op::LeaseInodes
             | Op::LeaseStripes { .. }
@@ -317,6 +329,9 @@ impl Rows {
             });
             let are_accepted = versions.clone().all(|version| version.is_some());
             let ino = pieces[0].0.piece.ino;
+            if let Some(version) = versions.clone().flatten().max() {
+                self.note_own_version(ino, version);
+            }
             if are_accepted && pieces.iter().any(|(piece, _)| piece.release) {
                 self.drop_file(ino);
             }
@@ -356,6 +371,7 @@ impl Rows {
                 | Op::Acquire { .. }
                 | Op::SetMd5 { .. }
                 | Op::Reserve(_)
+                | Op::Overdraw(_)
                 | Op::Lock(_)
                 | Op::LeaseInodes
                 | Op::LeaseStripes { .. }
@@ -408,6 +424,7 @@ fn step_of(op: &Op) -> Option<Step> {
         | Op::Release { .. }
         | Op::SetMd5 { .. }
         | Op::Reserve(_)
+        | Op::Overdraw(_)
         | Op::Lock(_)
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }

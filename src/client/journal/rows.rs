@@ -70,6 +70,14 @@ impl Rows {
         rows.map(|(key, row)| (R::Key::from_numbers((key.1, key.2)), decoded(row)))
     }
 
+    /// Returns the rows of one group, each with the second number of its key.
+    pub(crate) fn group<R: Row<Key = (u64, u64)>>(
+        &self,
+        number: u64,
+    ) -> impl Iterator<Item = (u64, R)> {
+        self.0.range(groups(R::TABLE, number..=number)).map(|(key, row)| (key.2, decoded(row)))
+    }
+
     pub fn remove_groups(&mut self, table: Table, numbers: RangeInclusive<u64>) {
         let keys: Vec<Key> = self.0.range(groups(table, numbers)).map(|(key, _)| key).collect();
         keys.into_iter().for_each(|key| self.0.remove(key));

@@ -120,6 +120,11 @@ impl Locks {
         None
     }
 
+    /// Returns true if this mount decides a file's locks, so that no other mount has had one lately.
+    pub fn is_delegated(&self, ino: Ino) -> bool {
+        self.find(ino).is_some_and(|file| file.delegation.try_lock().is_ok_and(|it| it.is_some()))
+    }
+
     /// A disconnected mount stops granting locks when its shared leases lapse.
     fn may_answer(&self, delegated: &DelegatedLocks, session: SessionId) -> bool {
         self.session.shared_term().is_some()
@@ -181,7 +186,7 @@ impl Locks {
     async fn send_return(&self, (ino, file): (Ino, &FileLocks), delegated: DelegatedLocks) {
         let DelegatedLocks { session, table } = delegated;
         sometimes!("a lock delegation is returned");
-        self.write_mappings_back(file, session).await;
+        self.write_mappings_back((ino, file), session).await;
         self.demand.lock().back_off(ino, self.session.monotonic());
         let locks = table.requests(ino).map(|(_, lock)| lock).collect();
         let (ops, asking) = (vec![Op::ReturnLocks { ino, locks }], self.session.leases.ask());

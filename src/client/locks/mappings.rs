@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 
 use super::{FileLocks, Locks};
-use okapifs_protocol::types::SessionId;
+use okapifs_protocol::types::{Ino, SessionId};
 
 /// With more callers than this, it is quicker to write all files back than to examine each caller.
 const CALLERS_MAX: usize = 256;
@@ -30,12 +30,24 @@ impl Callers {
 impl Locks {
     /// Waits for the mapped pages of the programs that use a file's locks. Gives up when `session`
     /// ends, because the pages would then wait for the reconnect, which waits for the caller.
-    pub(super) async fn write_mappings_back(&self, file: &FileLocks, session: SessionId) {
+    pub(super) async fn write_mappings_back(
+        &self,
+        (ino, file): (Ino, &FileLocks),
+        session: SessionId,
+    ) {
         let Some(kernel) = self.session.leases.kernel.get() else { return };
         let Callers(callers) = std::mem::take(&mut *file.callers.lock());
+        let written_back = async {
+            // A write-back of LMDB's data file may be waiting for this lock.
+            if self.lmdb.is_lock_file(ino) {
+                return self.files.get(ino).when_merged().await;
+            }
+            kernel.write_back(callers.iter().copied().collect()).await;
+            self.files.when_merged().await;
+        };
         tokio::select! {
             biased;
-            () = kernel.write_back(callers.iter().copied().collect()) => {}
+            () = written_back => {}
             _ = self.session.when(|contact| contact.session() != session || contact.is_revoked()) => {
                 callers.into_iter().for_each(|pid| file.callers.lock().note(pid));
             }

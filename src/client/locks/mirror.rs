@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::fs::args::Handle;
 use crate::locks::history::PlainLock;
+use crate::locks::lmdb::GUARD_OWNER;
 use okapifs_protocol::types::{
     HeldRanges, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
 };
@@ -65,9 +66,9 @@ impl OwnLocks {
 
     /// Returns the requests to send to the monitors, in order. A flock(2) lock is released before
     /// it is converted to another mode, so that two owners that both upgrade a shared lock do not
-    /// deadlock.
+    /// deadlock. So is the guard of an LMDB database.
     pub(crate) fn steps(&self, request: &LockRequest) -> Vec<LockRequest> {
-        let gives_up_first = request.kind == LockKind::Flock
+        let gives_up_first = (request.kind == LockKind::Flock || request.owner == GUARD_OWNER)
             && request.mode.is_some()
             && self.held(request).is_some();
         let unlock = gives_up_first.then_some(LockRequest { mode: None, ..*request });

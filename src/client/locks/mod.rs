@@ -26,12 +26,14 @@
 //! Before a lock leaves this mount, the kernel writes its holders' [`mappings`] back.
 //!
 //! Under a [`delegation`], this mount decides a file's locks itself. [`wal`] has the special rules
-//! for SQLite databases in WAL mode. [`mirror`], [`demand`] and [`history`] are pure.
+//! for SQLite databases in WAL mode, and [`lmdb`] those for LMDB. [`mirror`], [`demand`] and
+//! [`history`] are pure.
 
 mod delegation;
 pub(crate) mod demand;
 pub(crate) mod history;
 mod holders;
+pub(crate) mod lmdb;
 mod mappings;
 pub(crate) mod mirror;
 mod outage;
@@ -47,6 +49,7 @@ use futures::future::{Either, ready};
 use tokio::runtime;
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
+use self::lmdb::LmdbGuard;
 use self::mappings::Callers;
 use self::rows::{ClosedOwner, Undo};
 use self::waits::{Waiter, Waits};
@@ -77,6 +80,7 @@ pub struct Locks {
     files: Arc<Files>,
     pub(super) waits: Arc<Waits>,
     pub wal: WalGuard,
+    pub(crate) lmdb: LmdbGuard,
     /// The files on which a local program holds or wants a lock.
     table: Mutex<HashMap<Ino, Arc<FileLocks>>, { rank::LOCK_TABLE }>,
     /// Lock this after `FileLocks::own`, and before the table in `Files`.
@@ -125,6 +129,7 @@ impl Locks {
         Arc::new(Self {
             waits: Waits::new(Arc::clone(&session)),
             wal: WalGuard::new(Arc::clone(&session), Arc::clone(&files)),
+            lmdb: LmdbGuard::new(&session.journal),
             session,
             files,
             table: Mutex::default(),
@@ -416,7 +421,7 @@ impl Locks {
             return Ok(outcome?);
         }
         if !ended.is_empty() {
-            self.write_mappings_back(file, session).await;
+            self.write_mappings_back((ino, file), session).await;
             // The pages were written under these locks, so a replay of them depends on the locks.
             self.note_ended(ino, session, &ended, oldest_op);
         }

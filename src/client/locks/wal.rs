@@ -314,7 +314,7 @@ impl WalGuard {
         );
     }
 
-    pub fn is_marked(&self, ino: Ino, kind: WalFile) -> bool {
+    pub(crate) fn is_marked(&self, ino: Ino, kind: WalFile) -> bool {
         self.marks.lock().get(&ino) == Some(&kind)
     }
 

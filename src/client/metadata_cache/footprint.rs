@@ -95,6 +95,7 @@ pub(crate) fn inodes_of(op: &Op, reply: &Reply) -> Vec<Ino> {
             | Op::Acquire { .. }
             | Op::Release { .. }
             | Op::Reserve(_)
+            | Op::Overdraw(_)
             | Op::Lock(_)
             | Op::LeaseInodes
             | Op::LeaseStripes { .. }

@@ -38,7 +38,7 @@ impl<T: ?Sized> Counted<T> {
 impl Monitors for Counted<dyn Monitors> {
     fn call<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, Response> {
         let counter = match request {
-            Request::Renew(_) => &self.counts.renewals,
+            Request::Renew(_) | Request::TimedRenew { .. } => &self.counts.renewals,
             _ => &self.counts.monitors,
         };
         counter.fetch_add(1, Ordering::Relaxed);

@@ -274,7 +274,7 @@ impl MonitorLink {
     async fn call_until_answered(&self, request: &Request) -> Response {
         let header = wire::encode(request);
         let timeout = match request {
-            Request::Renew(_) => PROMPT_TIMEOUT,
+            Request::Renew(_) | Request::TimedRenew { .. } => PROMPT_TIMEOUT,
             Request::Mutate { .. }
             | Request::RenameAfter { .. }
             | Request::Chain { .. }

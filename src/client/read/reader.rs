@@ -134,6 +134,22 @@ impl Reader {
         }
     }
 
+    /// Reads a range as this mount last knew it, without asking the monitors whether it has changed.
+    pub(crate) async fn read_remembered(
+        &self,
+        file: &File,
+        range: Range<u64>,
+    ) -> Option<Vec<Bytes>> {
+        let view = {
+            let state = file.state();
+            let is_known = state.grant.is_settled() && state.base.is_some();
+            is_known.then(|| compose(&state, &range, state.size()).ok())??
+        };
+        // An invalidation writes neighbouring pages back one at a time.
+        self.prefetch(&view.segments, Unit::Chunk);
+        self.fetch(view.segments).await.ok()
+    }
+
     /// Decides whether a read that began at `since` fails after an unsuccessful attempt.
     fn gives_up(&self, file: &File, since: Instant, is_first: bool) -> bool {
         let snapshot = self.session.past.origin(file.ino).map(|(snapshot, _)| snapshot);
@@ -191,7 +207,7 @@ impl Reader {
         let term = self.session.grant_term()?;
         let held = {
             let state = file.state();
-            if state.lease.recall().is_some() || !state.grant.is_settled() {
+            if state.lease.recall().is_some() || !state.grant.is_settled() || state.has_patches() {
                 return None;
             }
             state.grant.is_held().then(|| granted_view(&state, range, &term))
@@ -286,7 +302,7 @@ impl Reader {
         if !state.grant.is_unheld() || attr.dv < state.map.dv() {
             return None;
         }
-        state.map.at_version(attr.dv);
+        state.at_version(attr.dv);
         state.rebase(attr);
         ungranted_view(&state, range)
     }
@@ -336,7 +352,7 @@ impl Reader {
         if !state.grant.is_unheld() || told.attr.dv < state.map.dv() {
             return Ok(None);
         }
-        state.map.at_version(told.attr.dv);
+        state.at_version(told.attr.dv);
         state.rebase(told.attr);
         if let Some(extents) = told.extents {
             let progress = extents.to > from;

@@ -218,6 +218,7 @@ impl NameKeys {
             | Op::Release { .. }
             | Op::SetMd5 { .. }
             | Op::Reserve(_)
+            | Op::Overdraw(_)
             | Op::Lock(_)
             | Op::LeaseInodes
             | Op::LeaseStripes { .. }

@@ -87,6 +87,7 @@ impl IdMap {
                 | Op::Release { .. }
                 | Op::SetMd5 { .. }
                 | Op::Reserve(_)
+                | Op::Overdraw(_)
                 | Op::Lock(_)
                 | Op::LeaseInodes
                 | Op::LeaseStripes { .. }

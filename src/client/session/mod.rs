@@ -26,6 +26,7 @@ mod queries;
 mod renewals;
 mod settings;
 pub(crate) mod slots;
+mod time;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,6 +42,7 @@ pub use self::handover::SessionRow;
 use self::id_map::IdMap;
 use self::ids::Ids;
 use self::slots::Slots;
+use self::time::ClusterTime;
 use super::deferred_ops::queue::DeferredQueue;
 use super::journal::Journal;
 use super::journal::requests::Requests;
@@ -50,6 +52,7 @@ use super::net::link::Monitors;
 use super::net::tickets::Tickets;
 use super::snapshot_dir::SnapshotDirs;
 use crate::losses::Ledger;
+use okapifs_protocol::types::level::CLUSTER_TIME_LEVEL;
 use okapifs_protocol::types::timing::IDLE_RENEWAL_INTERVAL;
 use okapifs_protocol::types::{
     ClusterId, Errno, Incarnation, PlacementMap, RoomKind, ServerId, SessionId, Timestamp, VolumeId,
@@ -96,6 +99,7 @@ pub struct Session {
     pub tickets: Arc<Tickets>,
     credits: Mutex<Credits>,
     renewed_at: Mutex<Duration>,
+    time: Mutex<ClusterTime>,
 
     // The stages that every request and its reply pass through.
     pub(crate) past: SnapshotDirs,
@@ -154,6 +158,7 @@ impl Session {
             tickets: Arc::default(),
             credits: Mutex::default(),
             renewed_at: Mutex::default(),
+            time: Mutex::default(),
             keys: Mutex::default(),
             past: SnapshotDirs::new(&journal),
             deferred: DeferredQueue::default(),
@@ -174,8 +179,9 @@ impl Session {
         self.monitors.incarnation()
     }
 
+    /// Returns the cluster's time, or this machine's until the leader has told its own.
     pub fn now(&self) -> Timestamp {
-        self.clock.now()
+        self.time.lock().at(self.monotonic()).unwrap_or_else(|| self.clock.now())
     }
 
     /// Time since the client started.
@@ -292,8 +298,17 @@ impl Session {
         let stalled = std::mem::take(&mut *self.stalled.lock());
         let placement_version = self.placement.borrow().version;
         let (sent, spent) = (self.clock.monotonic(), self.credits.lock().spent());
-        let request = Request::Renew(Renew { session, placement_version, stalled, tickets });
+        let renew = Renew { session, placement_version, stalled, tickets };
+        let skew_s = self.clock.now().seconds.saturating_sub(self.now().seconds);
+        let request = match self.has_level(CLUSTER_TIME_LEVEL) {
+            true => Request::TimedRenew { renew, skew_s },
+            false => Request::Renew(renew),
+        };
         match self.monitors.call(&request).await {
+            Response::TimedRenewed(renewed, told) => {
+                self.time.lock().learn(told, sent..self.monotonic(), self.clock.now());
+                self.renewed(session, renewed, sent, &spent);
+            }
             Response::Renewed(renewed) => self.renewed(session, renewed, sent, &spent),
             Response::Refused(Refusal::SessionClosed | Refusal::Revoked) => {
                 self.reopen(session).await;

@@ -26,6 +26,7 @@ use crate::file::FileState;
 use crate::mutex::{Mutex, rank};
 use crate::session::change_error::ChangeError;
 use crate::session::wrong_reply;
+use okapifs_protocol::types::level::OVERDRAFT_LEVEL;
 use okapifs_protocol::types::{Errno, RoomKind, VolumeEntry, VolumeId};
 use okapifs_protocol::wire::mutations::{Op, Reply, Reserve};
 
@@ -75,24 +76,30 @@ pub struct Demand {
     /// The file has little unsaved data, including this write.
     is_small: bool,
     needs_quota: bool,
+    may_overdraw: bool,
 }
 
 impl Demand {
     /// Describes a write of `bytes` to a file.
     pub fn of(state: &FileState, bytes: u64) -> Self {
         let is_small = state.has_little_unsaved(bytes);
-        Self { volume: state.volume(), bytes, is_small, needs_quota: true }
+        Self { volume: state.volume(), bytes, is_small, needs_quota: true, may_overdraw: false }
     }
 
     /// Describes the same write if it only overwrites existing data.
     pub(crate) fn overwriting(self) -> Self {
         Self { needs_quota: false, ..self }
     }
+
+    /// Describes the same write if it comes from a mapping, so that no quota may refuse it.
+    pub(crate) fn overdrawing(self) -> Self {
+        Self { may_overdraw: true, ..self }
+    }
 }
 
 impl Flusher {
     pub fn admit(&self, demand: Demand) -> Admission {
-        let Demand { volume, bytes, is_small, needs_quota } = demand;
+        let Demand { volume, bytes, is_small, needs_quota, .. } = demand;
         let map = self.session.placement();
         let Some(entry) = map.volume(volume) else { return Admission::Reserve };
         let raw = bytes.saturating_mul(1 + u64::from(entry.width.parity));
@@ -125,7 +132,7 @@ impl Flusher {
         &self,
         demand: Demand,
     ) -> Result<Option<Earmark>, ChangeError> {
-        let Demand { volume, bytes, .. } = demand;
+        let volume = demand.volume;
         let mut full_since = None;
         loop {
             let freed = self.freed.notified();
@@ -152,7 +159,7 @@ impl Flusher {
                     }
                 }
                 Admission::Reserve => {
-                    if self.reserve(volume, bytes).await? {
+                    if self.reserve(demand).await? {
                         continue;
                     }
                     if self.budgets.lock().uncommitted(volume) == 0 {
@@ -178,15 +185,16 @@ impl Flusher {
             let _one = self.reserving.lock().await;
             let idle = self.budgets.lock().idle(self.session.id());
             for (volume, asked) in idle {
-                if let Err(errno) = self.ask_monitors(volume, asked, 0).await {
+                if let Err(errno) = self.ask_monitors(Op::Reserve, volume, asked, 0).await {
                     log::debug!("volume {volume}: a reservation was not given back: {errno}");
                 }
             }
         }
     }
 
-    /// Reserves space for `bytes` more. Returns true if that much is available.
-    async fn reserve(&self, volume: VolumeId, bytes: u64) -> Result<bool, ChangeError> {
+    /// Reserves space for a write. Returns true if that much is available.
+    async fn reserve(&self, demand: Demand) -> Result<bool, ChangeError> {
+        let Demand { volume, bytes, may_overdraw, .. } = demand;
         let _one = self.reserving.lock().await;
         if self.session.placement().volume(volume).is_none() {
             // The volume is newer than the placement map.
@@ -198,17 +206,20 @@ impl Flusher {
             });
         }
         let asked = self.budgets.lock().ask(volume, bytes);
-        self.ask_monitors(volume, asked, RESERVE_AHEAD).await
+        let overdraws = may_overdraw && self.session.has_level(OVERDRAFT_LEVEL);
+        let op = if overdraws { Op::Overdraw } else { Op::Reserve };
+        self.ask_monitors(op, volume, asked, RESERVE_AHEAD).await
     }
 
     async fn ask_monitors(
         &self,
+        op: fn(Reserve) -> Op,
         volume: VolumeId,
         asked: Reservation,
         ahead: u64,
     ) -> Result<bool, ChangeError> {
         let session = self.session.id();
-        let op = Op::Reserve(Reserve { volume, bytes: asked.bytes, ahead });
+        let op = op(Reserve { volume, bytes: asked.bytes, ahead });
         let reply = self.session.mutate(session, op).await;
         if self.session.id() != session {
             // Whatever the reply says, the reservation has ended with its session.

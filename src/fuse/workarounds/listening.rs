@@ -59,7 +59,7 @@ impl Listening {
                 "no thread is named {READERS}N; unless the mount is starting or ending, please report this as a bug"
             )));
         }
-        let reads = || readers.iter().map(Reader::reads).sum::<u64>();
+        let reads = || readers.iter().filter(|it| it.has_name()).map(Reader::reads).sum::<u64>();
         // Each reader may be about to return with a message that had already left the queue. Count
         // the unanswered requests first, because messages read in the meantime have left it too.
         let unanswered = self.connection.unanswered()?;
@@ -69,7 +69,7 @@ impl Listening {
         }
         for reader in &readers {
             let enough = reader.reads() + 2;
-            while !reader.has_nothing() && reader.reads() < enough {
+            while !reader.has_nothing() && reader.reads() < enough && reader.has_name() {
                 thread::sleep(PAUSE);
             }
         }
@@ -88,19 +88,17 @@ impl Listening {
 struct Reader(PathBuf);
 
 fn readers() -> io::Result<Vec<Reader>> {
-    let mut readers = Vec::new();
-    for path in proc::threads("self")? {
-        // A thread that has just exited has no name.
-        let name = fs::read_to_string(path.join("comm")).unwrap_or_default();
-        let number = name.trim().strip_prefix(READERS);
-        if number.is_some_and(|number| number.parse::<usize>().is_ok()) {
-            readers.push(Reader(path));
-        }
-    }
-    Ok(readers)
+    Ok(proc::threads("self")?.into_iter().map(Reader).filter(Reader::has_name).collect())
 }
 
 impl Reader {
+    /// A thread that a FUSE thread has just started still has that thread's name, so a true result
+    /// can turn false. A thread that has exited has no name.
+    fn has_name(&self) -> bool {
+        let name = fs::read_to_string(self.0.join("comm")).unwrap_or_default();
+        name.trim().strip_prefix(READERS).is_some_and(|number| number.parse::<usize>().is_ok())
+    }
+
     /// Returns true if the thread has passed on every message that it has read.
     fn has_nothing(&self) -> bool {
         // The order matters: a thread that sleeps in read(2) for another reason, such as waiting
@@ -161,6 +159,9 @@ mod tests {
         let before = found.reads();
         to.write_all(&[1]).unwrap();
         until(&|| found.reads() > before && found.has_nothing());
+        assert!(found.has_name());
+        fs::write(found.0.join("comm"), "worker").unwrap();
+        assert!(!found.has_name());
         drop(to);
         reading.join().unwrap();
         until(&|| found.has_nothing());

@@ -7,4 +7,5 @@ pub(super) mod pause;
 pub(super) mod removals;
 pub(super) mod rename_call;
 pub(super) mod renames;
-pub(super) mod resend;
+pub(crate) mod resend;
+pub(crate) mod system_call;

@@ -6,18 +6,17 @@
 //!
 //! Delete this when FUSE tells a lookup which system call it serves.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use fuser::INodeNo;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatxFlags, open, openat2, statx};
 
-/// The pause before a thread that is still running is inspected again.
-const PAUSE: Duration = Duration::from_micros(50);
+use super::system_call::{self, PAUSE, SystemCall};
 
 /// The name that is being renamed.
 #[derive(Debug)]
@@ -43,7 +42,9 @@ pub(crate) fn source(
     (dir, name): (INodeNo, &[u8]),
     patience: Duration,
 ) -> io::Result<Option<Source>> {
-    let Some([from, to]) = parse(&system_call(thread, patience)?) else { return Ok(None) };
+    let Some([from, to]) = system_call::of(thread, patience)?.and_then(paths) else {
+        return Ok(None);
+    };
     let memory = File::open(format!("/proc/{thread}/mem"))?;
     let (from_path, to_path) = (read_path(&memory, from)?, read_path(&memory, to)?);
     let ((from_dir, from_name), (to_dir, to_name)) = (split(&from_path), split(&to_path));
@@ -56,7 +57,7 @@ pub(crate) fn source(
 
 /// Makes the kernel look up the target of the rename that `thread` is making, if there is one.
 pub(crate) fn look_up_target(thread: u32, device: &str, patience: Duration) -> io::Result<()> {
-    let Some([_, to]) = parse(&system_call(thread, patience)?) else { return Ok(()) };
+    let Some([_, to]) = system_call::of(thread, patience)?.and_then(paths) else { return Ok(()) };
     let path = read_path(&File::open(format!("/proc/{thread}/mem"))?, to)?;
     match resolve(thread, device, to.start, &path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -64,27 +65,10 @@ pub(crate) fn look_up_target(thread: u32, device: &str, patience: Duration) -> i
     }
 }
 
-/// The system call in which a thread sleeps. A thread that has just sent its request may not be
-/// asleep yet.
-fn system_call(thread: u32, patience: Duration) -> io::Result<String> {
-    let since = Instant::now();
-    loop {
-        let call = fs::read_to_string(format!("/proc/{thread}/syscall"))?;
-        if !call.starts_with("running") {
-            return Ok(call);
-        }
-        if since.elapsed() > patience {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        thread::sleep(PAUSE);
-    }
-}
-
-/// The source and the target in a line of `/proc/PID/syscall`, if the call is a rename.
-fn parse(call: &str) -> Option<[PathArgument; 2]> {
-    let mut fields = call.split_ascii_whitespace();
-    let number: libc::c_long = fields.next()?.parse().ok()?;
-    let mut next = || u64::from_str_radix(fields.next()?.strip_prefix("0x")?, 16).ok();
+/// Returns the source and the target, if the call is a rename.
+fn paths(SystemCall { number, arguments }: SystemCall) -> Option<[PathArgument; 2]> {
+    let mut arguments = arguments.into_iter();
+    let mut next = || arguments.next();
     let has_descriptors = match number {
         libc::SYS_renameat | libc::SYS_renameat2 => true,
         #[cfg(target_arch = "x86_64")]
@@ -156,13 +140,12 @@ mod tests {
     #[test]
     fn only_renames_are_recognized() {
         let call =
-            |number| parse(&format!("{number} 0xffffff9c 0x10 0x5 0x20 0x0 0x0 0x7f 0x7e\n"));
+            |number| paths(SystemCall { number, arguments: [0xffff_ff9c, 0x10, 5, 0x20, 0, 0] });
         let from = PathArgument { start: libc::AT_FDCWD, address: 0x10 };
         let to = PathArgument { start: 5, address: 0x20 };
         assert_eq!(call(libc::SYS_renameat), Some([from, to]));
         assert_eq!(call(libc::SYS_renameat2), Some([from, to]));
         assert_eq!(call(libc::SYS_linkat), None);
-        assert_eq!(parse("-1 0x7f 0x7e\n"), None);
     }
 
     #[test]

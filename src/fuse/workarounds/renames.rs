@@ -16,10 +16,14 @@
 //! | gone | ENOENT, so that the kernel sends the rename, which then fails with ENOENT |
 //! | an inode that the kernel has not seen there | ESTALE, so that the kernel starts again |
 //!
+//! `/proc` does not show a rename through io_uring, or that of a program which this process cannot
+//! examine. Such a caller gets ESTALE once, whatever its call is.
+//!
 //! Delete this when the kernel sends every rename, even between two names of one inode.
 
-use std::fmt;
+use std::collections::VecDeque;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bincode::{Decode, Encode};
 use parking_lot::Mutex;
@@ -30,7 +34,6 @@ use crate::inode_table::NameKey;
 use crate::mount_state::Shared;
 use okapifs_client::journal::{Journal, JournaledMap, tables};
 use okapifs_protocol::types::{Attr, Errno, Ino};
-use okapifs_runtime::clock::{Clock, SystemClock};
 use okapifs_runtime::task;
 
 /// A rename sets the ctime, so an inode with an older ctime than this was not just renamed. The
@@ -40,6 +43,9 @@ const RECENT_SECONDS: i64 = 10 * 60;
 /// How long a lookup waits to learn about its system call. Resolving the program's paths can block
 /// on a directory that the same system call has locked.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A restart follows its ESTALE at once, so few need to be remembered.
+const RESTARTED_MAX: usize = 256;
 
 /// The source and the target of a rename.
 #[derive(Clone, PartialEq, Encode, Decode)]
@@ -52,22 +58,37 @@ impl fmt::Debug for Names {
     }
 }
 
-/// The names of each thread whose rename has lost a race.
-pub(crate) struct LostRenames(pub(crate) Mutex<JournaledMap<Names>>);
+pub(crate) struct LostRenames {
+    /// The names of each thread whose rename has lost a race.
+    pub(crate) names: Mutex<JournaledMap<Names>>,
+    /// The threads that have lately got ESTALE for a name of an inode.
+    restarted: Mutex<VecDeque<(u32, NameKey, Ino)>>,
+}
 tables!(LostRenames: u64 => Names);
 
 impl LostRenames {
     pub(crate) fn new(journal: &Journal) -> Self {
-        Self(Mutex::new(JournaledMap::new(journal)))
+        Self { names: Mutex::new(JournaledMap::new(journal)), restarted: Mutex::default() }
+    }
+
+    /// Returns true unless this lookup has been restarted already.
+    fn restarts(&self, lookup: (u32, NameKey, Ino)) -> bool {
+        let mut restarted = self.restarted.lock();
+        let is_first = !restarted.contains(&lookup);
+        if is_first {
+            restarted.truncate(RESTARTED_MAX - 1);
+            restarted.push_front(lookup);
+        }
+        is_first
     }
 
     pub(crate) fn has(&self, thread: u32, (source, target): (NameKey, NameKey)) -> bool {
-        self.0.lock().get(&thread.into()) == Some(&Names(source, target))
+        self.names.lock().get(&thread.into()) == Some(&Names(source, target))
     }
 
     /// Removes a thread's entry. Each lookup and rename calls this.
     pub(crate) fn forget(&self, thread: u32) {
-        self.0.lock().remove(thread.into());
+        self.names.lock().remove(thread.into());
     }
 }
 
@@ -82,12 +103,20 @@ impl Shared {
     ) -> Result<(), Errno> {
         let (node, target) = (self.nodes.node(attr.ino), NameKey::of(dir, name));
         let others = self.known.other_names(node, target);
-        let age = || SystemClock::new().now().seconds.saturating_sub(attr.ctime.seconds);
+        let age = || self.fs.session.now().seconds.saturating_sub(attr.ctime.seconds);
         if others.is_empty() || age() > RECENT_SECONDS {
             return Ok(());
         }
-        let Some(Source { dir, name }) = self.source_of_rename(thread, (dir, name)).await else {
-            return Ok(());
+        let Source { dir, name } = match self.source_of_rename(thread, (dir, name)).await {
+            Ok(Some(source)) => source,
+            Ok(None) => return Ok(()),
+            Err(error) => {
+                log::debug!("the system call of thread {thread} is unknown: {error}");
+                let is_new_name = !self.known.has_name(node, target);
+                let restarts =
+                    is_new_name && self.lost_renames.restarts((thread, target, attr.ino));
+                return if restarts { Err(Errno::Stale) } else { Ok(()) };
+            }
         };
         let dir = self.nodes.ino(dir);
         let source = NameKey::of(dir, &name);
@@ -101,7 +130,7 @@ impl Shared {
             Err(Errno::NotFound) => {
                 // The kernel checks no permissions for a target that it believes absent, so the
                 // rename must fail even if the source is created again before it arrives.
-                self.lost_renames.0.lock().insert(thread.into(), Names(source, target));
+                self.lost_renames.names.lock().insert(thread.into(), Names(source, target));
                 Err(Errno::NotFound)
             }
             Err(errno) => Err(errno),
@@ -109,17 +138,15 @@ impl Shared {
     }
 
     /// The source of the rename that a thread is making, if its target is this name.
-    async fn source_of_rename(&self, thread: u32, (dir, name): (Ino, &[u8])) -> Option<Source> {
+    async fn source_of_rename(
+        &self,
+        thread: u32,
+        (dir, name): (Ino, &[u8]),
+    ) -> io::Result<Option<Source>> {
         let (device, dir, name) = (self.device.clone(), self.nodes.node(dir), name.to_vec());
         let inspection = task::blocking(move || {
             rename_call::source(thread, &device, (dir, &name), INSPECTION_TIMEOUT)
         });
-        match timeout(INSPECTION_TIMEOUT, inspection).await {
-            Ok(Ok(Ok(source))) => source,
-            failed => {
-                log::debug!("the system call of thread {thread} is unknown: {failed:?}");
-                None
-            }
-        }
+        timeout(INSPECTION_TIMEOUT, inspection).await??
     }
 }

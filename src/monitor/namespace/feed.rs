@@ -88,6 +88,7 @@ impl Describer<'_> {
             | Op::HoldAttrs { .. }
             | Op::SetMd5 { .. }
             | Op::Reserve(_)
+            | Op::Overdraw(_)
             | Op::ReserveInodes { .. }
             | Op::ReturnInodes
             | Op::Lock(_)

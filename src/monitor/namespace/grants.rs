@@ -138,6 +138,7 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
         | Op::Rmdir { .. }
         | Op::Rename(_)
         | Op::Reserve(_)
+        | Op::Overdraw(_)
         | Op::ReturnInodes
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
@@ -226,6 +227,7 @@ fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         | Op::Release { .. }
         | Op::SetMd5 { .. }
         | Op::Reserve(_)
+        | Op::Overdraw(_)
         | Op::ReturnInodes
         | Op::ReserveInodes { .. }
         | Op::Lock(_)
@@ -346,6 +348,7 @@ pub(crate) fn removed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreE
         | Op::Release { .. }
         | Op::SetMd5 { .. }
         | Op::Reserve(_)
+        | Op::Overdraw(_)
         | Op::Lock(_)
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }

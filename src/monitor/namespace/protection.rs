@@ -374,6 +374,7 @@ pub(crate) fn adds_to_protected(read: &dyn Read, op: &Op) -> Result<bool, StoreE
         | Op::Release { .. }
         | Op::SetMd5 { .. }
         | Op::Reserve(_)
+        | Op::Overdraw(_)
         | Op::Lock(_)
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }

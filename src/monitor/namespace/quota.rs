@@ -8,12 +8,12 @@
 //!   bytes stored + bytes reserved ≤ quota
 //! ```
 //!
-//! holds after every command that increases either term. (It may not hold after an administrator
-//! lowers the quota.) While plenty of space is left, a client gets somewhat more than it asked for,
-//! so a stream needs few commands. Near the limit it gets no extra, so the first client to ask can
-//! use the last byte. The quota is never exceeded. A client that reserves but does not write
-//! withholds at most a 16th of the remaining space from others, until it returns the reservation a
-//! second or two later.
+//! holds after every command that increases either term. It may not hold after an administrator
+//! lowers the quota, or after an *overdraft* for the write-back of mapped pages. While plenty of
+//! space is left, a client gets somewhat more than it asked for, so a stream needs few commands.
+//! Near the limit it gets no extra, so the first client to ask can use the last byte. A client that
+//! reserves but does not write withholds at most a 16th of the remaining space from others, until
+//! it returns the reservation a second or two later.
 //!
 //! Overwriting stored bytes adds nothing and needs no reservation, so files on a full volume can
 //! still be modified.
@@ -37,12 +37,13 @@ pub(super) const AHEAD_PART: u64 = 16;
 const GRACE_S: i64 = 30;
 
 /// Sets a session's total reservation. If there is not enough space, the session keeps its previous
-/// reservation.
+/// reservation, unless it `overdraws`.
 pub(super) fn reserve(
     txn: &mut Txn<'_>,
     at: At,
     session: SessionId,
     wanted: &Reserve,
+    overdraws: bool,
 ) -> Result<Reply, Fail> {
     let Reserve { volume, bytes, ahead } = *wanted;
     let policy = get(txn, &keys::volume(volume))?.ok_or(Errno::Stale)?.policy;
@@ -56,6 +57,7 @@ pub(super) fn reserve(
     let room = most.saturating_sub(taken);
     let granted = match room.checked_sub(bytes) {
         Some(left) => bytes + ahead.min(left / AHEAD_PART),
+        None if overdraws => bytes,
         None => had.min(bytes),
     };
     set_reserved(txn, at, (session, volume), granted)?;

@@ -41,9 +41,11 @@ pub(super) fn unbound(data: &[u8]) -> impl Iterator<Item = u32> {
     data.chunks(BLOCK as usize).map(crc32c)
 }
 
+/// Returns the CRC32C of any bytes.
+///
 /// The library's fastest function is always inlined, so a debug build compiles it unoptimized, and
 /// tests would spend a tenth of their time in it. The general function is optimized in every build.
-fn crc32c(data: &[u8]) -> u32 {
+pub fn crc32c(data: &[u8]) -> u32 {
     static CRC32C: LazyLock<CrcParams> = LazyLock::new(|| {
         CrcParams::new("CRC32C", 32, 0x1edc_6f41, 0xffff_ffff, true, 0xffff_ffff, 0xe306_9283)
     });

@@ -6,6 +6,8 @@ use bincode::{Decode, Encode};
 
 use super::{DataVersion, Ino, OpSeq, VolumeId};
 
+const NANOS_PER_SECOND: i128 = 1_000_000_000;
+
 /// A point in time as the filesystem stores it: seconds since 1970 (negative before) and
 /// nanoseconds (0..1,000,000,000).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Hash, Encode, Decode)]
@@ -23,6 +25,16 @@ impl Timestamp {
             999_999_999.. => Self { seconds: self.seconds.saturating_add(1), nanos: 0 },
             nanos => Self { nanos: nanos + 1, ..self },
         }
+    }
+
+    /// Nanoseconds since 1970.
+    pub fn as_nanos(self) -> i128 {
+        i128::from(self.seconds) * NANOS_PER_SECOND + i128::from(self.nanos)
+    }
+
+    pub fn from_nanos(nanos: i128) -> Self {
+        let seconds = nanos.div_euclid(NANOS_PER_SECOND) as i64;
+        Self { seconds, nanos: nanos.rem_euclid(NANOS_PER_SECOND) as u32 }
     }
 }
 

@@ -17,6 +17,10 @@ pub const PREVIOUS_RELEASE: &str = "0.4.0";
 
 /// A truncation, a hole punch or a clone sets the ctime even if that moves it back.
 pub const CTIME_LEVEL: u32 = 7;
+/// A client may reserve space beyond a quota, for the write-back of mapped pages.
+pub const OVERDRAFT_LEVEL: u32 = 7;
+/// A renewal tells the client the leader's time.
+pub const CLUSTER_TIME_LEVEL: u32 = 7;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

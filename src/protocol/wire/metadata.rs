@@ -25,7 +25,7 @@ use super::{admin, backup, recovery, trust};
 use crate::types::{
     ClientPolicy, ClusterId, DiskRoom, Epoch, Errno, Ino, LeaseStamp, MonitorId, OpSeq,
     PlacementMap, Program, RoomKind, ServerId, SessionId, SignedNotice, SignedTicket, Slot,
-    SlotSeq,
+    SlotSeq, Timestamp,
 };
 
 /// A call to a monitor.
@@ -203,6 +203,9 @@ pub enum Request {
     DescribeDrive { server: ServerId, epoch: Epoch, drive: Drive },
     /// An agent asks where all agents listen. Answered by [`Response::Agents`].
     Agents,
+    /// [`Request::Renew`], with the seconds by which the client's clock is ahead of the leader's.
+    /// Answered by [`Response::TimedRenewed`].
+    TimedRenew { renew: Renew, skew_s: i64 },
 }
 
 /// A mount's new process continues the session of the process that it has replaced. The session
@@ -283,6 +286,8 @@ pub enum Response {
     Readmitted(trust::Enrolled, Option<SignedNotice>),
     /// The `host:port` of each agent that the leader knows, possibly more than once.
     Agents(Vec<String>),
+    /// [`Self::Renewed`], with the leader's time.
+    TimedRenewed(Renewed, Timestamp),
 }
 
 impl Response {

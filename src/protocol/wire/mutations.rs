@@ -210,6 +210,9 @@ pub enum Op {
     /// [`Errno::Busy`] if the file has setuid, setgid or capabilities, which the mount must first
     /// clear under the grant.
     SetOwner { ino: Ino, changes: AttrChanges },
+    /// Like [`Reserve`](Self::Reserve), but the needed bytes are granted beyond the quota too. It is
+    /// for data from memory mappings, whose program may have no call left that could fail.
+    Overdraw(Reserve),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]

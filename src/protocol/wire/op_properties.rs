@@ -63,6 +63,7 @@ impl Op {
             Self::Release { .. }        => [N, N, N, N, Y, N, N],
             Self::SetMd5 { .. }         => [N, N, N, N, N, N, N],
             Self::Reserve(_)            => [N, N, N, N, N, N, N],
+            Self::Overdraw(_)           => [Y, N, N, N, N, N, N],
             Self::LeaseInodes           => [N, N, N, N, N, N, N],
             Self::LeaseStripes { .. }   => [N, N, N, N, N, N, N],
             Self::CloseStripes { .. }   => [N, N, N, N, N, N, N],
@@ -124,6 +125,7 @@ impl Op {
             | Self::Release { .. }
             | Self::SetMd5 { .. }
             | Self::Reserve(_)
+            | Self::Overdraw(_)
             | Self::Lock(_)
             | Self::LeaseInodes
             | Self::LeaseStripes { .. }
@@ -169,6 +171,7 @@ impl Op {
             | Self::Release { .. }
             | Self::SetMd5 { .. }
             | Self::Reserve(_)
+            | Self::Overdraw(_)
             | Self::Lock(_)
             | Self::LeaseInodes
             | Self::LeaseStripes { .. }
@@ -239,6 +242,7 @@ impl Op {
             | Self::Release { .. }
             | Self::SetMd5 { .. }
             | Self::Reserve(_)
+            | Self::Overdraw(_)
             | Self::Lock(_)
             | Self::LeaseInodes
             | Self::LeaseStripes { .. }

@@ -45,6 +45,9 @@ pub const LOCK_DELEGATION: &[&str] = &[
     "a lock delegation is returned",
 ];
 
+/// The marks that only the pages of shared mappings reach.
+pub const MERGE: &[&str] = &["a page becomes a patch", "a patch is merged"];
+
 /// The marks that only a burst of chmod calls reaches.
 pub const CHMOD_BURST: &[&str] = &["a burst defers attributes"];
 
@@ -130,7 +133,7 @@ struct Mark {
 }
 
 pub fn all() -> impl Iterator<Item = &'static str> {
-    [UNSAVED, LOCK_DELEGATION, CHMOD_BURST, SHORTAGE, MARKS]
+    [UNSAVED, LOCK_DELEGATION, CHMOD_BURST, MERGE, SHORTAGE, MARKS]
         .into_iter()
         .flatten()
         .copied()

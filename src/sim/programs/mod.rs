@@ -7,6 +7,7 @@ mod archive;
 mod chmod;
 mod file;
 mod locks;
+mod mapping;
 mod tree;
 mod unpack;
 
@@ -34,7 +35,7 @@ use okapifs_protocol::wire::mutations::XattrMode;
 use okapifs_protocol::wire::queries::{Answer, Query};
 use okapifs_runtime::random::Random;
 use okapifs_runtime::sim::SeededRandom;
-use okapifs_runtime::sim::marks::{CHMOD_BURST, LOCK_DELEGATION};
+use okapifs_runtime::sim::marks::{CHMOD_BURST, LOCK_DELEGATION, MERGE};
 
 pub(super) const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 pub(super) const READ_WRITE: OpenMode =
@@ -84,6 +85,7 @@ pub(super) enum Work {
         steps: Vec<unpack::Step>,
     },
     Locks,
+    Mapping,
     /// With `has_acl`, its files inherit an ACL.
     Chmod {
         has_acl: bool,
@@ -97,12 +99,13 @@ pub(super) enum Program<'a> {
     Archive(archive::Archive<'a>),
     Unpack(unpack::Unpack<'a>),
     Locks(locks::Locks<'a>),
+    Mapping(mapping::Mapping<'a>),
     Chmod(chmod::Chmod<'a>),
 }
 
 impl Spec {
     pub(super) fn new(random: &SeededRandom) -> Self {
-        let work = match random.below(9) {
+        let work = match random.below(10) {
             0 | 1 => Work::File {
                 bytes: pick(random, &[2000, 20_000, 20_000, 20_000, 60_000, 200_000, TRANSFER_MAX]),
                 has_one_writer: random.below(3) == 0,
@@ -119,6 +122,7 @@ impl Spec {
                 has_acl: random.below(2) == 0,
                 steps: [&about_half(random, chmod::OPTIONAL), chmod::ALWAYS].concat(),
             },
+            8 => Work::Mapping,
             _ => Work::Archive {
                 steps: [&about_half(random, archive::OPTIONAL), archive::ALWAYS].concat(),
             },
@@ -131,10 +135,15 @@ impl Spec {
         if matches!(work, Work::Chmod { .. }) && random.below(3) == 0 {
             volume.get_or_insert_default().quota_files = Some(chmod::TIGHT_QUOTA);
         }
+        if matches!(work, Work::Mapping) && random.below(3) == 0 {
+            volume.get_or_insert_default().quota_bytes = Some(mapping::TIGHT_QUOTA);
+        }
         let pause_ms = match work {
             // Each of their steps makes dozens of calls.
             Work::Locks | Work::Chmod { .. } => 6000,
-            Work::File { bytes: ..=20_000, .. } | Work::Tree { .. } => pick(random, &[300, 1000]),
+            Work::File { bytes: ..=20_000, .. } | Work::Tree { .. } | Work::Mapping => {
+                pick(random, &[300, 1000])
+            }
             Work::Archive { .. } if has_quota => 400,
             _ => pick(random, &[1000, 3000]),
         };
@@ -147,6 +156,7 @@ impl Spec {
         match self.work {
             Work::Locks => Some(LOCK_DELEGATION),
             Work::Chmod { .. } => Some(CHMOD_BURST),
+            Work::Mapping => Some(MERGE),
             _ => None,
         }
     }
@@ -271,6 +281,7 @@ impl<'a> Program<'a> {
                 Self::Unpack(unpack::Unpack::new(history, random, dir, spec.volume, steps).await)
             }
             Work::Locks => Self::Locks(locks::Locks::new(history, random, dir)),
+            Work::Mapping => Self::Mapping(mapping::Mapping::new(history, random, dir).await),
             Work::Chmod { has_acl, steps } => {
                 let chmod = chmod::Chmod::new(history, random, dir, spec.volume, *has_acl, steps);
                 Self::Chmod(chmod.await)
@@ -285,6 +296,7 @@ impl<'a> Program<'a> {
             Self::Archive(archive) => &archive.history,
             Self::Unpack(unpack) => &unpack.history,
             Self::Locks(locks) => &locks.history,
+            Self::Mapping(mapping) => &mapping.history,
             Self::Chmod(chmod) => &chmod.history,
         }
     }
@@ -295,6 +307,7 @@ impl<'a> Program<'a> {
             Self::Tree(tree) => tree.step(mount).await,
             Self::Archive(archive) => archive.step(mount).await,
             Self::Unpack(unpack) => unpack.step(mount).await,
+            Self::Mapping(mapping) => mapping.step(mount).await,
             Self::Locks(_) | Self::Chmod(_) if self.history().cluster.only_reads(mount) => {}
             Self::Locks(locks) => _ = locks.round(mount).await,
             Self::Chmod(chmod) => _ = chmod.round(mount).await,
@@ -309,6 +322,7 @@ impl<'a> Program<'a> {
             Self::Archive(archive) => archive.finish(mount).await,
             Self::Unpack(unpack) => unpack.finish(mount).await,
             Self::Locks(locks) => locks.finish().await,
+            Self::Mapping(mapping) => mapping.finish(mount).await,
             Self::Chmod(chmod) => chmod.finish(mount).await,
         }
     }
@@ -319,7 +333,11 @@ impl<'a> Program<'a> {
             Self::File(file) => file.judge(),
             Self::Tree(tree) => tree.judge(),
             // They judge each answer at once.
-            Self::Archive(_) | Self::Unpack(_) | Self::Locks(_) | Self::Chmod(_) => {}
+            Self::Archive(_)
+            | Self::Unpack(_)
+            | Self::Locks(_)
+            | Self::Mapping(_)
+            | Self::Chmod(_) => {}
         }
     }
 }

@@ -341,25 +341,34 @@ impl Cluster {
 
     /// Like [`Self::mount_as`], but also returns the output of the mount command.
     pub(crate) fn mount_saying(&mut self, config: &str, source: &str) -> (PathBuf, String) {
-        self.mount_with(&format!("config={config}"), source)
+        self.mount_with(Command::new(&self.program), &format!("config={config}"), source)
     }
 
     /// Mounts the root directory with additional mount options, and returns the mountpoint.
     pub(crate) fn mount_root_with(&mut self, options: &str) -> PathBuf {
+        self.mount_root_through(Command::new(&self.program), options)
+    }
+
+    /// Like [`Self::mount_root_with`], with a command that the test has prepared.
+    pub(crate) fn mount_root_through(&mut self, command: Command, options: &str) -> PathBuf {
         let status = self.status();
         let monitor = status["monitors"][0]["address"].as_str().expect("text").to_owned();
         let config = self.root().join("client").display().to_string();
-        self.mount_with(&format!("config={config},{options}"), &format!("{monitor}:/")).0
+        self.mount_with(command, &format!("config={config},{options}"), &format!("{monitor}:/")).0
     }
 
-    fn mount_with(&mut self, options: &str, source: &str) -> (PathBuf, String) {
+    fn mount_with(
+        &mut self,
+        mut command: Command,
+        options: &str,
+        source: &str,
+    ) -> (PathBuf, String) {
         let mountpoint = self.dir.path().join(format!("other{}", self.others.len() + 1));
         fs::create_dir(&mountpoint).expect("made");
         self.others.push(mountpoint.clone());
         let options = format!("run_dir={},{options}", self.dir.path().display());
         // Put the run file beside the cluster's own, so that this mount is killed with the cluster.
         let run_file = self.root().join(format!("run/mount-other{}.json", self.others.len()));
-        let mut command = Command::new(&self.program);
         command.args(["mount", source]).arg(&mountpoint).args(["-o", &options]);
         let output = command.arg("--ready").arg(run_file).output().expect("it can be run");
         assert!(output.status.success(), "{source}: {}", text(&output));

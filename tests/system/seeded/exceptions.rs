@@ -1,5 +1,5 @@
 //! The cases in which the manual allows a mount to differ from a local filesystem. The calls avoid
-//! these cases, so no error is ever excused.
+//! these cases, so no other error is excused.
 //!
 //! | exception | page | how it is avoided |
 //! |---|---|---|
@@ -11,7 +11,8 @@
 //! | Creating a name can give ESTALE if another mount has moved a directory there. | `coherence.md` | [`Call::created`](super::calls::Call::created) names get a `stat` first, if they are directories. |
 //! | A call that is in progress during three crashes can fail. | `mount-failures.md` | All calls end between two faults. |
 //! | Calls that race with another mount's can fail, or see old attributes. | `coherence.md` | A tree has one call at a time, and the `shared` phases avoid those cases. |
-//! | Times come from several clocks. | `posix.md` | They are not compared. |
+//! | Times follow the cluster's clock. | `posix.md` | They are not compared. |
+//! | A mapped page that outlives its lease may be parked, and the next sync fails. | `coherence.md` | Only the [`mappers`](super::mappers) have dirty pages during faults, and they accept that error. |
 
 use super::calls::Held;
 use super::plan::{Fault, Plan};

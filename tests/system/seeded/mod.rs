@@ -5,7 +5,7 @@
 //! make random [`calls`], each in its own [`tree`] and in a local directory, while [`faults`]
 //! strike. All results must be equal, apart from the manual's [`exceptions`]. A seed repeats its
 //! plan and its calls, but not their timing. After each fault, more threads race on a [`shared`]
-//! file.
+//! file. The [`mappers`] share pages all the time.
 //!
 //! Each seed runs in a process with its own namespaces, where a mount can discover only that seed's
 //! cluster.
@@ -13,6 +13,7 @@
 pub(crate) mod calls;
 mod exceptions;
 mod faults;
+mod mappers;
 mod plan;
 pub(crate) mod shared;
 pub(crate) mod steps;

@@ -31,7 +31,7 @@ const FREED_AFTER: Duration = Duration::from_secs(3);
 pub(crate) enum Phase {
     UnalignedWrites,
     LockFile,
-    MappedPages,
+    MappedRows,
     FollowedLog,
 }
 
@@ -45,7 +45,7 @@ struct Worker<'a> {
 
 impl Phase {
     pub(crate) const ALL: [Self; 4] =
-        [Self::UnalignedWrites, Self::LockFile, Self::MappedPages, Self::FollowedLog];
+        [Self::UnalignedWrites, Self::LockFile, Self::MappedRows, Self::FollowedLog];
 
     /// Runs the phase on a new name, which has one path on each mount. All users must be able to
     /// write in its directory. Returns the content that the file must have from now on.
@@ -54,7 +54,7 @@ impl Phase {
         match self {
             Self::UnalignedWrites => write_unaligned_ranges(paths, random),
             Self::LockFile => take_turns_at_a_lock_file(paths, random),
-            Self::MappedPages => fill_mapped_pages(paths, random),
+            Self::MappedRows => fill_mapped_rows(paths, random),
             Self::FollowedLog => follow_a_log(paths, random),
         }
     }
@@ -62,9 +62,8 @@ impl Phase {
 
 fn write_unaligned_ranges(paths: &[PathBuf; 2], random: &mut Random) -> Vec<u8> {
     const ROUNDS: usize = 8;
-    let timeouts =
-        || paths.each_ref().map(|it| count(it.parent().expect("made"), "page_timeouts "));
-    let (before, piece) = (timeouts(), 1 + random.below(40_000) as usize);
+
+    let (before, piece) = (page_timeouts(paths), 1 + random.below(40_000) as usize);
     let (content, start) = (random.bytes(piece * WORKERS * ROUNDS), Barrier::new(WORKERS));
     race(paths, random, |worker| {
         let reads = worker.random.below(4) > 0;
@@ -83,7 +82,7 @@ fn write_unaligned_ranges(paths: &[PathBuf; 2], random: &mut Random) -> Vec<u8> 
         }
         file.sync_all().expect("synced");
     });
-    assert_eq!(timeouts(), before, "a recall has waited for pages until its timeout");
+    assert_eq!(page_timeouts(paths), before, "a recall has waited for pages until its timeout");
     content
 }
 
@@ -117,19 +116,29 @@ fn take_turns_at_a_lock_file(paths: &[PathBuf; 2], random: &mut Random) -> Vec<u
     Vec::new()
 }
 
-/// Each handover of a dirty mapping waits for a timeout, as the manual says.
-fn fill_mapped_pages(paths: &[PathBuf; 2], random: &mut Random) -> Vec<u8> {
-    let part = PAGE * (1 + random.below(3) as usize);
-    let content = random.bytes(part * WORKERS);
-    create(&paths[0]).set_len(content.len() as u64).expect("extended");
+/// The workers own the rows in turn, so most pages have several writers.
+fn fill_mapped_rows(paths: &[PathBuf; 2], random: &mut Random) -> Vec<u8> {
+    let (before, row) = (page_timeouts(paths), random.one_of(&[1, 100, PAGE, 6000]));
+    let (content, locks) = (random.bytes(20 * PAGE + 100), random.below(2) == 0);
+    fs::write(&paths[0], random.bytes(content.len())).expect("written");
     race(paths, random, |worker| {
         let file = File::options().read(true).write(true).open(worker.path).expect("opened");
         let mapping = Mapping::of(&file, content.len(), libc::MAP_SHARED).expect("mapped");
-        let at = worker.index * part;
-        mapping.write(at, &content[at..at + part]);
-        worker.pause();
+        let lock = |operation| locks.then(|| flock(&file, operation).expect("locked or unlocked"));
+        let rows =
+            Vec::from_iter(content.chunks(row).enumerate().skip(worker.index).step_by(WORKERS));
+        for batch in rows.chunks(rows.len().div_ceil(5)) {
+            lock(FlockOperation::LockExclusive);
+            batch.iter().for_each(|(number, data)| mapping.write(number * row, data));
+            lock(FlockOperation::Unlock);
+            if worker.random.below(2) == 0 {
+                mapping.sync().expect("synced");
+            }
+            worker.pause();
+        }
         mapping.sync().expect("synced");
     });
+    assert_eq!(page_timeouts(paths), before, "a recall has waited for pages until its timeout");
     content
 }
 
@@ -161,6 +170,10 @@ fn follow_a_log(paths: &[PathBuf; 2], random: &mut Random) -> Vec<u8> {
         assert!(log == line.repeat(2 * LINES), "the follower has read {log:?}");
     });
     line.repeat(2 * LINES)
+}
+
+fn page_timeouts(paths: &[PathBuf; 2]) -> [u64; 2] {
+    paths.each_ref().map(|path| count(path.parent().expect("made"), "page_timeouts "))
 }
 
 fn create(path: &Path) -> File {

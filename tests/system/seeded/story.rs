@@ -14,6 +14,7 @@ use rustix::io::Errno;
 
 use super::calls::{USER, as_user};
 use super::faults::{inject, wait_until_guarded};
+use super::mappers::start_mappers;
 use super::plan::Plan;
 use super::shared::Phase;
 use super::tree::{TREES, Tree, assert_equal};
@@ -36,6 +37,7 @@ pub(super) fn run(plan: Plan) {
     let umask = rustix::process::umask(rustix::fs::Mode::empty());
     let (trees, readers) = (start_trees(&world), start_history_readers(&world));
     let holders = start_lock_holders(&world);
+    let mappers = start_mappers(&world);
     holders.none_is_stuck();
     trees.none_is_stuck();
     fs::create_dir(world.volume().join("shared")).expect("made");
@@ -48,6 +50,7 @@ pub(super) fn run(plan: Plan) {
         begin("the fault is over");
         trees.none_is_stuck();
         readers.none_is_stuck();
+        mappers.none_is_stuck();
         trees.work_on(STEPS);
         wait_until_guarded(&world.views[target]);
         let phase = random.one_of(&Phase::ALL);
@@ -60,6 +63,7 @@ pub(super) fn run(plan: Plan) {
     trees.finish();
     readers.finish();
     holders.finish();
+    mappers.finish();
     check_files(&world, &shared, &begin);
     check_cluster(&world);
 }

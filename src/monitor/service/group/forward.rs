@@ -276,6 +276,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::TakeOver(_)
         | Call::EvictDead { .. }
         | Call::Renew(_)
+        | Call::TimedRenew { .. }
         | Call::Unpin { .. }
         | Call::GiveBack(_)
         | Call::ForgetLocks { .. }

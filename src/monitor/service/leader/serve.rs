@@ -60,7 +60,12 @@ impl Leadership {
             }
             Request::CloseSession(session) => self.close_own_session(caller, session).await,
             Request::TakeOver(take_over) => self.take_over(caller, take_over).await,
-            Request::Renew(renew) => self.renew(caller, &renew).await,
+            Request::Renew(renew) => self.renew(caller, &renew).await.map(Response::Renewed),
+            Request::TimedRenew { renew, skew_s } => {
+                let renewed = self.renew(caller, &renew).await?;
+                self.state.lock().sessions.note_skew(renew.session, skew_s);
+                Ok(Response::TimedRenewed(renewed, self.clock.now()))
+            }
             Request::Mutate { session, mutations } => {
                 self.check_attached(caller, session).await?;
                 check_batch(mutations.len())?;

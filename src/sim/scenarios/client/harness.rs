@@ -16,7 +16,7 @@ use crate::cluster::{Cluster, Host};
 use crate::faults::{Fault, Kind};
 use crate::journal;
 use crate::programs::{new_inode, stored};
-use okapifs_client::fs::{Caller, Fs, Handle, NewInode, OpenMode, Place, SetAttr};
+use okapifs_client::fs::{Caller, Fs, Handle, NewInode, OpenMode, Place, Route, SetAttr};
 use okapifs_client::net::link::Shards;
 use okapifs_client::net::servers::ServerLinks;
 use okapifs_client::net::tickets::Tickets;
@@ -146,7 +146,7 @@ impl Client<'_> {
 
     pub(super) async fn write(&self, handle: Handle, offset: u64, data: &[u8]) {
         for (offset, part) in (offset..).step_by(1 << 20).zip(data.chunks(1 << 20)) {
-            if self.fs.try_write(handle, Place::At(offset), part).is_none() {
+            if self.fs.try_write((handle, Route::Direct), Place::At(offset), part).is_none() {
                 let part = Bytes::copy_from_slice(part);
                 self.fs.write(handle, Place::At(offset), part, false).await.unwrap();
             }

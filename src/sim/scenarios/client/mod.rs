@@ -30,6 +30,7 @@ mod journal;
 mod lock_delegations;
 mod locks;
 mod loss_reports;
+mod mappings;
 mod outages;
 mod reading;
 mod reconnect;

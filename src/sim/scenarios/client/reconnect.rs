@@ -338,7 +338,12 @@ async fn a_writer_does_not_continue_behind_parked_data(client: &Client<'_>) {
     client.evict_and(client.other().truncate(ino, 0)).await;
     client.fs.session.renew().await;
     client.fs.session.when_reconnected().await;
-    assert!(client.fs.try_write(handle, Place::At(11), b" more").is_none());
+    assert!(
+        client
+            .fs
+            .try_write((handle, okapifs_client::fs::Route::Direct), Place::At(11), b" more")
+            .is_none()
+    );
     let written = client.fs.write(handle, Place::At(11), Bytes::from_static(b" more"), false);
     assert_eq!(written.await, Err(Errno::Io));
     assert_eq!(client.fs.fsync(handle).await, Err(Errno::Io));

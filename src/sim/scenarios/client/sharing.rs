@@ -143,7 +143,7 @@ async fn a_recall_skips_the_page_of_a_waiting_write_but_a_read_does_not(client: 
     let (other, mut kernel) = (client.other(), client.busy_kernel());
     let invalidate = async {
         let _blocked = kernel.recv().await.unwrap();
-        let _write = fs.lock_page(ino, 4096..8192);
+        let _write = fs.begin_cached_write(ino, 4096..4100, Some(4096..8192));
         let skipped = kernel.recv().await.unwrap();
         assert_eq!(skipped.pages.first(), Some(&(4096..8192)));
         for rest in [8192..u64::MAX, 0..4096] {

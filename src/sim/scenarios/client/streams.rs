@@ -13,7 +13,7 @@ use super::harness::{Client, SERVERS, calm_down, content, soon, until, waits};
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
 use crate::run::scenario;
-use okapifs_client::fs::{Handle, Origin, Place};
+use okapifs_client::fs::Handle;
 use okapifs_protocol::types::{Ino, VolumeChanges};
 use okapifs_runtime::sim::run::HOME;
 use okapifs_runtime::sim::world;
@@ -226,18 +226,21 @@ async fn waits_are_short_again_after_the_link_has_slowed_down(client: &Client<'_
 async fn slow_flushes_still_get_four_whole_stripes_at_once(client: &Client<'_>) {
     Link::plug(1000, 1);
     let data = Bytes::from(content(MIB as usize));
-    let copy = async |origin, mib| {
+    let copy = async |is_mapped, mib| {
         let (ino, handle) = client.create().await;
-        for offset in (0..mib).map(|at| Place::At(at * MIB)) {
-            client.fs.write_from(origin, handle, offset, data.clone(), false).await.unwrap();
+        for offset in (0..mib).map(|at| at * MIB) {
+            match is_mapped {
+                true => client.fs.write_back(handle, offset, data.clone()).await,
+                false => client.write(handle, offset, &data).await,
+            }
         }
         // An fsync would place more stripes at once than a running stream does.
         until(|| client.saved(ino).size == mib * MIB).await;
     };
     let story = async {
-        copy(Origin::Call(None), 96).await;
-        let limited = time(copy(Origin::Call(None), 64)).await;
-        let unlimited = time(copy(Origin::Mapping, 64)).await;
+        copy(false, 96).await;
+        let limited = time(copy(false, 64)).await;
+        let unlimited = time(copy(true, 64)).await;
         assert!(limited * 9 <= unlimited * 10, "{limited:?} against {unlimited:?}");
     };
     Fault::new(Kind::SlowFlush(500), &SERVERS).during(client.cluster, story).await;
@@ -314,11 +317,7 @@ async fn mapped_pages_and_recalled_files_do_not_wait(client: &Client<'_>) {
     let data = Bytes::from(content(300_000));
     client.write(copy, 0, &content(4 << 20)).await;
     let writes = async {
-        client
-            .fs
-            .write_from(Origin::Mapping, mapped, Place::At(0), data.clone(), false)
-            .await
-            .unwrap();
+        client.fs.write_back(mapped, 0, data.clone()).await;
         let mut write = Box::pin(client.write(handle, 0, &data));
         waits(&mut write).await;
         select! {
@@ -333,8 +332,8 @@ async fn mapped_pages_and_recalled_files_do_not_wait(client: &Client<'_>) {
 async fn a_backlog_of_mapped_pages_blocks_no_other_writer(client: &Client<'_>) {
     let (link, data) = (Link::plug(50, 1), Bytes::from(content(MIB as usize)));
     let ((_, mapped), (_, handle)) = join!(client.create(), client.create());
-    for offset in (0..32).map(|at| Place::At(at * MIB)) {
-        client.fs.write_from(Origin::Mapping, mapped, offset, data.clone(), false).await.unwrap();
+    for offset in (0..32).map(|at| at * MIB) {
+        client.fs.write_back(mapped, offset, data.clone()).await;
     }
     link.assert_prompt("a write", Duration::ZERO, client.write(handle, 0, &data)).await;
 }

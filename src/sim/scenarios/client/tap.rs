@@ -148,7 +148,7 @@ pub(super) fn ops(request: &Request) -> impl Iterator<Item = &Op> {
 }
 
 fn is_background(request: &Request) -> bool {
-    matches!(request, Request::Renew(_) | Request::Unpin { .. })
+    matches!(request, Request::TimedRenew { .. } | Request::Unpin { .. })
         || matches!(ops(request).next(), Some(Op::Release { .. }))
 }
 

@@ -103,7 +103,7 @@ async fn a_user_that_skips_the_reset_cannot_be_the_first(client: &Client<'_>) {
 
 async fn the_guard_adds_no_request_to_a_commit(client: &Client<'_>) {
     let ((index, _), (_, plain)) = (client.create().await, client.create().await);
-    let sent = || client.tap.count(|call| !matches!(call, Request::Renew(_)));
+    let sent = || client.tap.count(|call| !matches!(call, Request::TimedRenew { .. }));
     let requests = async |handle| {
         let (before, writer) = (sent(), byte(WRITER, 1, Exclusive));
         client.conflict(handle, byte(USERS, 1, Exclusive)).await;

@@ -132,8 +132,17 @@ impl Leadership {
             overdue_mirrors: mirrors.filter(|it| it.is_overdue(self.clock.now().seconds)).collect(),
             recovery: query::recovery(&*self.store)?,
             missing_subtrees: subtrees::missing(&*self.store)?,
+            skews: self.skews()?,
             ..members
         })
+    }
+
+    fn skews(&self) -> Result<BTreeMap<String, i64>, Refusal> {
+        let (skewed, mut by_host) = (self.state.lock().sessions.skewed(), BTreeMap::new());
+        for (id, skew_s) in skewed {
+            by_host.extend(query::session(&*self.store, id)?.map(|it| (it.client.host, skew_s)));
+        }
+        Ok(by_host)
     }
 
     /// Adds the figures about the stripes. They are estimates if counting lasts until `deadline`.

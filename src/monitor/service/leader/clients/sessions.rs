@@ -174,7 +174,7 @@ impl Leadership {
         Ok(Response::Session(opened))
     }
 
-    pub(crate) async fn renew(&self, caller: &Origin, renew: &Renew) -> Result<Response, Refusal> {
+    pub(crate) async fn renew(&self, caller: &Origin, renew: &Renew) -> Result<Renewed, Refusal> {
         self.check_attached(caller, renew.session).await?;
         // Only a leader that still has its majority may prolong a lease.
         self.confirm(Proof::Leading).await?;
@@ -200,7 +200,7 @@ impl Leadership {
         let wanted = renew.tickets || placement.is_some();
         let tickets = wanted.then(|| self.tickets_of(caller.identity(), renew.session));
         let (prolonged, tickets) = (renewal == Renewal::Prolonged, tickets.transpose()?);
-        Ok(Response::Renewed(Renewed { placement, credits, space, prolonged, tickets }))
+        Ok(Renewed { placement, credits, space, prolonged, tickets })
     }
 
     /// Returns true if the session cannot commit a recalled file, because too few servers are up

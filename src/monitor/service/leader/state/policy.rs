@@ -187,6 +187,7 @@ pub(crate) fn finishes_with_grant(
         | Op::Release { .. }
         | Op::SetMd5 { .. }
         | Op::Reserve(_)
+        | Op::Overdraw(_)
         | Op::Lock(_)
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
@@ -257,6 +258,7 @@ fn named_by_op(op: &Op) -> Vec<Ino> {
         | Op::Release { .. }
         | Op::SetMd5 { .. }
         | Op::Reserve(_)
+        | Op::Overdraw(_)
         | Op::Lock(_)
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }

@@ -47,6 +47,9 @@ pub(crate) const GRACE_MIN: Duration = Duration::from_secs(1);
 /// The minimum interval between notices of one recall. A notice at every check would be too many.
 pub(crate) const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
 
+/// A clock may differ from the leader's by this many seconds without a warning.
+const SKEW_MAX_S: u64 = 5;
+
 /// The sessions of the cluster as the leader sees them. Times are the leader's monotonic clock.
 #[derive(Default, Debug)]
 pub(crate) struct Sessions {
@@ -76,6 +79,8 @@ struct Live {
     /// When it last renewed or asked for a grant, successfully or not.
     heard: Duration,
     progressed: Duration,
+    /// The seconds by which its machine's clock is ahead of the leader's.
+    skew_s: i64,
     /// When it last committed data to each volume.
     committed: BTreeMap<VolumeId, Duration>,
     /// The inodes that the session was asked to release, and that calls are still waiting for.
@@ -231,6 +236,18 @@ impl Sessions {
         }
     }
 
+    pub(crate) fn note_skew(&mut self, id: SessionId, skew_s: i64) {
+        if let Some(live) = self.live.get_mut(&id) {
+            live.skew_s = skew_s;
+        }
+    }
+
+    /// Returns the sessions whose clocks are wrong enough for a warning, with their skews.
+    pub(crate) fn skewed(&self) -> Vec<(SessionId, i64)> {
+        let all = self.live.iter().map(|(id, live)| (*id, live.skew_s));
+        all.filter(|(_, skew_s)| skew_s.unsigned_abs() > SKEW_MAX_S).collect()
+    }
+
     /// Records that the session has committed or released something.
     pub(crate) fn progressed(&mut self, id: SessionId, now: Duration) {
         if let Some(live) = self.live.get_mut(&id) {
@@ -383,6 +400,7 @@ impl Live {
             postponement: Duration::ZERO,
             heard: now,
             progressed: now,
+            skew_s: 0,
             committed: BTreeMap::new(),
             recalled,
             is_awaited,

@@ -1,4 +1,4 @@
-//! Reports the clients whose subtree does not exist.
+//! Reports the clients whose subtree does not exist, or whose clock is wrong.
 
 use std::collections::BTreeMap;
 
@@ -21,4 +21,15 @@ pub(super) fn reasons(snapshot: &Snapshot) -> impl Iterator<Item = Reason> {
         );
         Reason::warn("subtree-missing", why).about(clients)
     })
+}
+
+/// Returns one reason for all hosts, because the wrong clock may be the leader's.
+pub(super) fn wrong_clocks(snapshot: &Snapshot) -> Option<Reason> {
+    let most = snapshot.skews.values().map(|skew_s| skew_s.unsigned_abs()).max()?;
+    let hosts = Vec::from_iter(snapshot.skews.keys().map(String::as_str));
+    let why = format!(
+        "the time on {} differs from the leader monitor's by up to {most} s, so programs there misjudge the age of files: turn on NTP on all machines (`timedatectl set-ntp true`)",
+        listed(&hosts)
+    );
+    Some(Reason::warn("clock-skew", why).about(hosts))
 }

@@ -99,6 +99,8 @@ pub(crate) struct Snapshot {
     pub(crate) recovery: Option<Recovery>,
     /// The clients whose subtree does not exist, each with its path.
     pub(crate) missing_subtrees: BTreeMap<String, Vec<u8>>,
+    /// The hosts with a wrong clock, and the seconds by which each is ahead of the leader's.
+    pub(crate) skews: BTreeMap<String, i64>,
 }
 
 #[derive(Clone, Debug)]
@@ -198,6 +200,7 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>, BTreeSet<Strin
     reasons.extend(snapshot.backups.iter().map(|why| Reason::warn("backups", why)));
     reasons.extend(history::reasons(snapshot));
     reasons.extend(clients::reasons(snapshot));
+    reasons.extend(clients::wrong_clocks(snapshot));
     reasons.sort_by_key(|reason| std::cmp::Reverse(reason.health));
     let worst = reasons.first().map_or(Health::Ok, |reason| reason.health);
     // Only this key shows a draining server's maintenance, so no other reason may displace it.

@@ -1,0 +1,40 @@
+//! Keeps track of all files that programs may have mapped for writing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::Files;
+use crate::file::File;
+use crate::leases::{Leases, Stale};
+
+impl Files {
+    /// Waits until the files that have patches now have none.
+    pub(crate) async fn when_merged(&self) {
+        for file in self.patched() {
+            file.when_merged().await;
+        }
+    }
+
+    /// Returns the number of blocks that wait to be merged.
+    pub(crate) fn patch_count(&self) -> usize {
+        let count = |file: &Arc<File>| Some(file.state().pages.as_ref()?.patches().len());
+        self.patched().iter().filter_map(count).sum()
+    }
+
+    pub(crate) fn patched(&self) -> Vec<Arc<File>> {
+        self.merging.lock().values().cloned().collect()
+    }
+
+    /// Drops the older checksums of pages if more than `limit` groups of them are recent.
+    pub(super) fn age_pages(&self, leases: &Leases, limit: usize) {
+        let open = self.all_open();
+        let files = BTreeMap::from_iter(open.iter().map(|open| (open.file.ino, &open.file)));
+        let recent = |file: &&Arc<File>| Some(file.state().pages.as_ref()?.recent_groups());
+        if files.values().filter_map(recent).sum::<usize>() <= limit {
+            return;
+        }
+        let must_drop = |file: &&Arc<File>| file.change().pages.as_mut().is_some_and(|it| it.age());
+        let stale = files.into_values().filter(must_drop).map(|file| Stale::all_pages(file.ino));
+        drop(leases.forget_changed(stale.collect()));
+    }
+}

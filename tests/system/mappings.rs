@@ -1,0 +1,120 @@
+//! Tests in which programs on two mounts change one file through shared mappings.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::process::{Child, Command};
+
+use crate::common::cluster::text;
+use crate::common::files::Random;
+use crate::common::mounts::{finish, read_line, shell, spawn, two_mounts};
+use crate::common::runner::{skip, tests};
+use crate::posix::calls::{Mapping, errno};
+
+tests![
+    two_dirty_copies_of_a_page_are_merged,
+    two_changes_of_one_byte_park_the_second,
+    a_full_volume_takes_mapped_pages_but_no_growth,
+    lmdb_has_readers_on_two_mounts_or_a_writer_on_one,
+];
+
+const PYTHON: &str = "/usr/bin/python3";
+/// Answers each line, `put KEY` or `get KEY`, with one line.
+const LMDB_USER: &str = r#"
+import lmdb, sys
+try:
+    database = lmdb.open("db")
+    print("open", flush=True)
+    for command, key in map(bytes.split, sys.stdin.buffer):
+        with database.begin(write=command == b"put") as transaction:
+            found = transaction.put(key, key) if command == b"put" else transaction.get(key) == key
+        print(found, flush=True)
+except lmdb.Error:
+    print("refused")
+"#;
+
+fn map(path: &Path) -> (File, Mapping) {
+    let file = File::options().read(true).write(true).open(path).expect("opened");
+    let length = file.metadata().expect("open").len() as usize;
+    let mapping = Mapping::of(&file, length, libc::MAP_SHARED).expect("mapped");
+    (file, mapping)
+}
+
+/// Changes one page on both mounts before either syncs it, and returns the results of the syncs.
+fn change_on_both(mounts: [&Path; 2], changes: [(usize, &str); 2]) -> [i32; 2] {
+    fs::write(mounts[0].join("file"), "...........").expect("written");
+    let mappings = mounts.map(|mount| map(&mount.join("file")).1);
+    mappings.iter().for_each(|mapping| assert_eq!(mapping.bytes(0, 1), b"."));
+    for (mapping, (at, text)) in mappings.iter().zip(changes) {
+        mapping.write(at, text.as_bytes());
+    }
+    mappings.each_ref().map(|mapping| mapping.sync().map_or_else(|it| errno::<()>(Err(it)), |()| 0))
+}
+
+fn two_dirty_copies_of_a_page_are_merged() {
+    let (cluster, one, two) = two_mounts();
+    assert_eq!(change_on_both([&one, &two], [(0, "one"), (5, "two")]), [0, 0]);
+    for mount in [&one, &two] {
+        assert_eq!(shell(mount, "cat file"), "one..two...");
+    }
+    assert!(!cluster.mount_log().contains("through mmap"));
+}
+
+fn two_changes_of_one_byte_park_the_second() {
+    let (cluster, one, two) = two_mounts();
+    assert_eq!(change_on_both([&one, &two], [(0, "one"), (2, "two")]), [0, libc::EIO]);
+    for mount in [&one, &two] {
+        assert_eq!(shell(mount, "cat file"), "one........");
+    }
+    let page = text(&cluster.okapifs(&["metrics"]));
+    let mut counts = page.lines().filter(|line| line.starts_with("okapifs_mapped_conflicts_total"));
+    assert!(counts.any(|line| line.ends_with(" 1")), "{page}");
+    assert!(cluster.mount_log().contains("through mmap"));
+}
+
+fn a_full_volume_takes_mapped_pages_but_no_growth() {
+    let (cluster, one, two) = two_mounts();
+    let (volume, content) = (one.join("volume"), Random::new(1).bytes(4 << 20));
+    fs::create_dir(&volume).expect("made");
+    cluster.have_done(&["volume", "create", &volume.to_string_lossy(), "--quota=1M"]);
+    shell(&volume, "truncate --size=4M file");
+    let (file, mapping) = map(&volume.join("file"));
+    mapping.write(0, &content);
+    mapping.sync().expect("synced");
+    assert!(fs::read(two.join("volume/file")).expect("read") == content);
+    assert_eq!(errno(file.set_len(5 << 20)), libc::EDQUOT);
+}
+
+fn lmdb_has_readers_on_two_mounts_or_a_writer_on_one() {
+    if !Command::new(PYTHON)
+        .args(["-c", "import lmdb"])
+        .output()
+        .is_ok_and(|it| it.status.success())
+    {
+        skip("python3-lmdb is not installed");
+    }
+    let (_cluster, one, two) = two_mounts();
+    let start = |mount: &Path, expected: &str| {
+        let mut user = spawn(mount, &format!("exec {PYTHON} -c '{LMDB_USER}'"));
+        assert_eq!(read_line(&mut user).trim(), expected);
+        user
+    };
+    let ask = |user: &mut Child, line: &str| {
+        writeln!(user.stdin.as_mut().expect("piped"), "{line}").expect("written");
+        read_line(user).trim().to_owned()
+    };
+    let mut writer = start(&one, "open");
+    assert_eq!(ask(&mut writer, "put first"), "True");
+    finish(start(&two, "refused"));
+    finish(writer);
+
+    let mut users = [start(&one, "open"), start(&two, "open")];
+    for line in ["get first", "get first"] {
+        assert_eq!(users.each_mut().map(|user| ask(user, line)), ["True", "True"]);
+    }
+    assert_eq!(users.each_mut().map(|user| ask(user, "put second")), ["refused", "True"]);
+    assert_eq!(users.map(finish), ["", ""]);
+    let mut reader = start(&one, "open");
+    assert_eq!(["get first", "get second"].map(|line| ask(&mut reader, line)), ["True", "True"]);
+    finish(reader);
+}
