@@ -14,19 +14,20 @@
 //! beyond the end returns no data, from which the kernel learns the size.
 //!
 //! The same notification precedes the replies to `stat`, lookups and listings if a file has grown:
-//! through another mount, or through a direct write whose thread may not have returned yet. If the kernel takes a new size from a reply, the calling thread zeroes the cached data
-//! beyond that size, and then drops the pages. It holds no lock, so the file may have grown again
-//! by then, and another program reads zeros in place of the newer data. The notification zeroes
-//! nothing. But it makes the kernel discard the reply, with any new permissions, and a late one
-//! would undo a local truncation. So these replies get it only for [steady](super::inode_table)
-//! files. Other files that grow are read [directly](super::cache_mode).
+//! through another mount, or through a direct write whose thread may not have returned yet. If the
+//! kernel takes a new size from a reply, the calling thread zeroes the cached data beyond that size,
+//! and then drops the pages. It holds no lock, so the file may have grown again by then, and another
+//! program reads zeros in place of the newer data. The notification zeroes nothing. But it makes the
+//! kernel discard the reply, with any new permissions, and a late one would undo a local truncation.
+//! So these replies get it only for [steady](super::inode_table) files. Other files that grow are
+//! read [directly](super::cache_mode).
 //!
 //! Some calls use the kernel's size without asking first, such as sendfile(2). So a program that
 //! gets a lock is also told the sizes of its open files.
 //!
 //! The kernel pads a file's last page with zeros, and a larger size turns them into data. That page
 //! can still be cached while a direct write that has extended the file waits for its reply. So if
-//! the file has a direct writer, the notification also drops the pages from the old size on.
+//! the file has a direct writer, the pages from the old size on are dropped before the notification.
 //!
 //! The notification is skipped if pages could not be dropped in time ([`forget`](super::forget)).
 //! The kernel then has to detect from the attributes that the pages are stale, and it would not if

@@ -74,10 +74,13 @@ impl Notifier {
 
     /// Tells the kernel that a file is at least `length` bytes long. When data is stored in the
     /// kernel's cache beyond the end of a file, the kernel extends the file before it copies the
-    /// data. So this announces the last byte but passes an invalid address for it. It then drops
-    /// the pages from `stale_from` up to that byte.
+    /// data. So this announces the last byte but passes an invalid address for it. The pages
+    /// from `stale_from` up to that byte are dropped first.
     pub(super) fn reaches(&self, node: INodeNo, length: u64, stale_from: u64) -> io::Result<()> {
         let Some(last) = length.checked_sub(1) else { return Ok(()) };
+        if stale_from < length {
+            self.inval_inode(node, stale_from.cast_signed(), (length - stale_from).cast_signed())?;
+        }
         let told = message(FUSE_NOTIFY_STORE, &[node.0, last], &[1, 0], 1);
         let there = libc::iovec { iov_base: told.as_ptr().cast_mut().cast(), iov_len: told.len() };
         let missing = libc::iovec { iov_base: ptr::null_mut(), iov_len: 1 };
@@ -94,8 +97,7 @@ impl Notifier {
             // The failed copy leaves an empty page behind. A reader that fills such a page does not
             // notice if it is invalidated meanwhile, and returns zeros for newly appended data.
             error if error.raw_os_error() == Some(libc::EFAULT) => {
-                let first = stale_from.min(last);
-                self.inval_inode(node, first.cast_signed(), (length - first).cast_signed())
+                self.inval_inode(node, last.cast_signed(), 1)
             }
             error => Err(error),
         }

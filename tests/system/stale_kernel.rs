@@ -2,13 +2,15 @@
 
 use std::ffi::CString;
 use std::fs::{self, File};
-use std::io::{Seek, Write};
+use std::io::{Read, Seek, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Barrier;
-use std::thread;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+use std::{iter, thread};
 
 use io_uring::{IoUring, opcode, squeue, types};
 use rustix::fs::{FlockOperation, flock, sendfile};
@@ -20,6 +22,7 @@ use crate::posix::calls::{Mapping, copy_range, open, write_with};
 
 tests![
     a_lock_brings_the_current_size,
+    followers_of_a_local_log_read_no_zeros,
     an_append_by_flag_overwrites_nothing,
     lines_stay_whole_beside_a_mappable_handle,
     an_asynchronous_append_keeps_its_order,
@@ -59,6 +62,31 @@ fn a_lock_brings_the_current_size() {
     appender.write_all(b"mine\n").expect("appended");
     assert_eq!(appender.stream_position().expect("it has one"), 17);
     assert_eq!(sendfile(tempfile::tempfile().expect("made"), &sent, None, 100), Ok(12));
+}
+
+fn followers_of_a_local_log_read_no_zeros() {
+    let (_cluster, one, _) = two_mounts();
+    let path = one.join("log");
+    fs::write(&path, "first\n").expect("written");
+    let followers = [(); 3].map(|()| File::open(&path).expect("opened"));
+    let mut appender = File::options().append(true).open(&path).expect("opened");
+    let (is_done, pause) = (AtomicBool::new(false), || thread::sleep(Duration::from_micros(200)));
+    let rounds = || iter::repeat_with(pause).take_while(|()| !is_done.load(Relaxed));
+    thread::scope(|scope| {
+        for mut follower in followers {
+            scope.spawn(|| rounds().for_each(|()| drop(fs::metadata(&path).expect("it exists"))));
+            scope.spawn(move || {
+                let mut read = [0; 4096];
+                for () in rounds() {
+                    let length = follower.read(&mut read).expect("read");
+                    assert!(!read[..length].contains(&0), "a follower has read zeros");
+                }
+            });
+        }
+        let appended = rounds().take(5000).try_for_each(|()| appender.write_all(&[b'x'; 100]));
+        is_done.store(true, Relaxed);
+        appended.expect("appended");
+    });
 }
 
 fn an_append_by_flag_overwrites_nothing() {
