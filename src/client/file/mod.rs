@@ -9,6 +9,7 @@
 pub(crate) mod change;
 pub(crate) mod dirty_attrs;
 pub(crate) mod grant;
+mod history;
 pub(crate) mod page_lease;
 pub(crate) mod pages;
 pub(crate) mod patch;
@@ -448,14 +449,21 @@ impl FileState {
         if let Some(pages) = &mut self.pages {
             pages.advance(self.map.dv());
             pages.learn(dv);
+            if self.map.dv() != dv {
+                pages.history.keep_map(std::mem::take(&mut self.map));
+            }
         }
         self.map.at_version(dv);
     }
 
     /// Forgets the map and the attributes, including their version.
     pub(crate) fn forget(&mut self) {
-        self.pages.iter_mut().for_each(|pages| pages.advance(self.map.dv()));
-        (self.map, self.base) = (FileMap::default(), None);
+        let map = std::mem::take(&mut self.map);
+        self.base = None;
+        if let Some(pages) = &mut self.pages {
+            pages.advance(map.dv());
+            pages.history.keep_map(map);
+        }
     }
 
     /// Returns the stored attributes if a later reply has overtaken this one.

@@ -6,10 +6,10 @@
 //! last read or wrote. A checksum of each block identifies that content.
 //!
 //! Pages outlive their lease after a timeout, a crash or a pause, so nothing here relies on leases.
-//! The journal has everything except the displaced blocks.
+//! The journal has everything except the [`History`].
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 use bytes::Bytes;
 
+use super::history::History;
 use super::patch::{Base, Patch};
 use crate::content::{BLOCK64, block_start};
 use crate::journal::{Journal, Rows, Table, tables};
@@ -29,8 +30,7 @@ pub(crate) const BLOCK: usize = BLOCK64 as usize;
 /// The number of checksums that are stored together.
 const GROUP: usize = 64;
 const GROUP_BYTES: u64 = GROUP as u64 * BLOCK64;
-/// A displaced block is needed only until the kernel has dropped its page.
-const DISPLACED_MAX: usize = 8;
+
 static ZEROS_SUM: LazyLock<u32> = LazyLock::new(|| checksum(&[]));
 
 /// How written bytes relate to the kernel's pages.
@@ -81,8 +81,9 @@ pub(crate) struct Pages {
     /// The groups that were changed since the last call of [`Self::age`], and the others.
     recent: BTreeMap<u64, Sums>,
     older: BTreeMap<u64, Sums>,
-    /// The old content of blocks that a direct write or a truncation has just changed in part.
-    displaced: VecDeque<Vec<u8>>,
+    pub(crate) history: History,
+    /// This mount has set the size of the file.
+    pub(crate) is_resized: bool,
     patches: BTreeMap<u64, Patch>,
     private: BTreeMap<u64, Private>,
 }
@@ -98,7 +99,8 @@ impl Pages {
             provenance: Provenance { version, ..Provenance::default() },
             recent: BTreeMap::new(),
             older: BTreeMap::new(),
-            displaced: VecDeque::new(),
+            history: History::default(),
+            is_resized: false,
             patches: BTreeMap::new(),
             private: BTreeMap::new(),
         });
@@ -193,18 +195,23 @@ impl Pages {
                 sums.extend((route != Route::Direct).then(|| (block, checksum(new))));
                 continue;
             }
-            let old = || {
-                let found = buffer.within(block..block + BLOCK64).next();
-                padded(found.map_or(&[], |(_, bytes, _)| bytes)).into_owned()
-            };
+            let Some(sum) = self.sum(block) else { continue };
+            let found = buffer.within(block..block + BLOCK64).next();
+            let stored = padded(found.map_or(&[], |(_, bytes, _)| bytes)).into_owned();
+            let is_stored = checksum(&stored) == sum;
             if route == Route::Direct {
-                self.displace(old());
-            } else if let Some(sum) = self.sum(block)
-                && let mut content = old()
-                && checksum(&content) == sum
+                if is_stored {
+                    self.history.keep_block(sum, stored);
+                }
+            } else if let Some(base) =
+                if is_stored { Some(&stored[..]) } else { self.history.block(sum) }
             {
+                let mut content = padded(base).into_owned();
                 content[(part.start - block) as usize..][..new.len()].copy_from_slice(new);
                 sums.push((block, checksum(&content)));
+                if !is_stored {
+                    self.keep(content);
+                }
             }
         }
         match route {
@@ -224,21 +231,20 @@ impl Pages {
         self.set_sums(punched.into_iter().map(|block| (block, *ZEROS_SUM)));
     }
 
-    /// Keeps a block's content for a moment, because a page may be based on it.
-    pub(crate) fn displace(&mut self, content: Vec<u8>) {
-        self.displaced.truncate(DISPLACED_MAX - 1);
-        self.displaced.push_front(content);
+    /// Keeps a block's content for a while, because a page may be based on it.
+    pub(crate) fn keep(&mut self, content: Vec<u8>) {
+        self.history.keep_block(checksum(&content), content);
     }
 
-    /// Returns the base of a block's page, given the file's content there if that could be read.
-    pub(crate) fn base(&self, block: u64, stored: Option<&[u8]>) -> Base {
-        let found = match self.sum(block).filter(|_| !self.is_exact()) {
+    /// Returns the base of a block's page, given some version of that block if it could be read.
+    /// A cached write may have changed the block's checksum since it was `earlier`.
+    pub(crate) fn base(&self, block: u64, earlier: Option<u32>, stored: Option<&[u8]>) -> Base {
+        let found = match self.sum(block).or(earlier).filter(|_| !self.is_exact()) {
             None => stored.filter(|_| !self.provenance.is_foreign),
-            Some(sum) => {
-                let displaced = self.displaced.iter().map(Vec::as_slice);
-                let mut candidates = stored.into_iter().chain(displaced).chain([&[][..]]);
-                candidates.find(|content| checksum(content) == sum)
-            }
+            Some(sum) => [sum, earlier.unwrap_or(sum)].into_iter().find_map(|sum| {
+                let mut candidates = stored.into_iter().chain([&[][..]]);
+                candidates.find(|it| checksum(it) == sum).or_else(|| self.history.block(sum))
+            }),
         };
         found.map_or(Base::Unknown, |content| Base::Known(padded(content).into_owned()))
     }
@@ -316,7 +322,7 @@ impl Pages {
         self.provenance.is_foreign && !self.older.is_empty()
     }
 
-    fn sum(&self, block: u64) -> Option<u32> {
+    pub(crate) fn sum(&self, block: u64) -> Option<u32> {
         let (group, index) = place(block);
         let Sums(sums) = self.recent.get(&group).or_else(|| self.older.get(&group))?;
         Some(sums[index]).filter(|sum| *sum != 0)
@@ -436,12 +442,12 @@ mod tests {
         let (mut pages, ones) = (read(), vec![1; BLOCK]);
         pages.fill(BLOCK64..2 * BLOCK64, &mut Vec::new());
         pages.learn(DataVersion(1));
-        assert_eq!(pages.base(2 * BLOCK64, Some(&ones)), Base::Known(ones.clone()));
+        assert_eq!(pages.base(2 * BLOCK64, None, Some(&ones)), Base::Known(ones.clone()));
         pages.learn(DataVersion(2));
-        assert_eq!(pages.base(0, Some(&ones)), Base::Known(ones.clone()));
-        assert_eq!(pages.base(0, Some(&[2; BLOCK])), Base::Unknown);
-        assert_eq!(pages.base(BLOCK64, Some(&ones)), Base::Known(vec![0; BLOCK]));
-        assert_eq!(pages.base(2 * BLOCK64, Some(&ones)), Base::Unknown);
+        assert_eq!(pages.base(0, None, Some(&ones)), Base::Known(ones.clone()));
+        assert_eq!(pages.base(0, None, Some(&[2; BLOCK])), Base::Unknown);
+        assert_eq!(pages.base(BLOCK64, None, Some(&ones)), Base::Known(vec![0; BLOCK]));
+        assert_eq!(pages.base(2 * BLOCK64, None, Some(&ones)), Base::Unknown);
     }
 
     #[test]
@@ -449,10 +455,10 @@ mod tests {
         let mut pages = read();
         pages.learn(DataVersion(2));
         let written = write(&mut pages, Route::Cached);
-        assert_eq!(pages.base(0, Some(&written)), Base::Known(written));
+        assert_eq!(pages.base(0, None, Some(&written)), Base::Known(written));
         let mut pages = read();
         let written = write(&mut pages, Route::Direct);
-        assert_eq!(pages.base(0, Some(&written)), Base::Known(vec![1; BLOCK]));
+        assert_eq!(pages.base(0, None, Some(&written)), Base::Known(vec![1; BLOCK]));
     }
 
     #[test]

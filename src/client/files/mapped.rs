@@ -25,10 +25,15 @@ impl Files {
         self.merging.lock().values().cloned().collect()
     }
 
-    /// Drops the older checksums of pages if more than `limit` groups of them are recent.
+    /// Drops old content that pages were based on. Also drops the older checksums of pages, if more
+    /// than `limit` groups of them are recent.
     pub(super) fn age_pages(&self, leases: &Leases, limit: usize) {
         let open = self.all_open();
-        let files = BTreeMap::from_iter(open.iter().map(|open| (open.file.ino, &open.file)));
+        let mappable = open.iter().filter(|open| open.mode.is_mappable());
+        let files = BTreeMap::from_iter(mappable.map(|open| (open.file.ino, &open.file)));
+        for file in files.values() {
+            file.change().pages.iter_mut().for_each(|pages| pages.history.age());
+        }
         let recent = |file: &&Arc<File>| Some(file.state().pages.as_ref()?.recent_groups());
         if files.values().filter_map(recent).sum::<usize>() <= limit {
             return;

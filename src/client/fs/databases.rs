@@ -13,11 +13,14 @@ use crate::locks::lmdb::{self, guard};
 use crate::locks::wal::{Database, WalFile};
 use crate::losses::Name;
 use crate::session::unpack;
-use okapifs_protocol::types::{Errno, FileKind, Ino, LockMode, LockRequest};
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, LockMode, LockRequest};
 use okapifs_protocol::wire::queries::{Answer, Query};
 
 /// The private part of an LMDB lock file, which has room for 16,000 readers.
 const PRIVATE_BYTES_MAX: u64 = 1 << 20;
+
+/// The kernel follows this many symbolic links in one path.
+const LINKS_MAX: u32 = 40;
 
 impl Fs {
     /// Call this after counting the kernel's lookup, and before replying to it.
@@ -36,12 +39,20 @@ impl Fs {
         self.locks.wal.is_marked(ino, WalFile::Index)
     }
 
+    /// A symbolic link hides the name of a lock file, so its size is considered too.
+    pub(super) async fn may_be_lmdb_lock(&self, handle: Handle) -> bool {
+        let Ok(open) = self.files.handle(handle) else { return false };
+        let has_slots = |attr: Attr| attr.size > 0 && attr.size.is_multiple_of(lmdb::SLOT_BYTES);
+        self.locks.lmdb.database_of(open.file.ino).is_some()
+            || open.mode.is_mappable() && self.getattr(open.file.ino).await.is_ok_and(has_slots)
+    }
+
     /// Takes the lock with which a user of an LMDB database begins, and then the mount's guard.
     pub(super) async fn join_lmdb(
         &self,
         handle: Handle,
         request: LockRequest,
-        (database, wait): (Database, bool),
+        wait: bool,
     ) -> Result<Granted, Errno> {
         // The first user has just initialized the lock file, and other mounts start from that.
         if let Some(kernel) = self.session.leases.kernel.get() {
@@ -49,7 +60,7 @@ impl Fs {
         }
         self.files.get(request.ino).when_merged().await;
         self.locks.set(handle, request, wait, true).await?.keep();
-        if let Err(errno) = self.take_guard(handle, request, database).await {
+        if let Err(errno) = self.take_guard(handle, request).await {
             self.locks
                 .set(handle, LockRequest { mode: None, ..request }, false, true)
                 .await?
@@ -59,20 +70,53 @@ impl Fs {
         Ok(self.locks.unrecorded(handle))
     }
 
-    async fn take_guard(
-        &self,
-        handle: Handle,
-        user: LockRequest,
-        Database { dir, name }: Database,
-    ) -> Result<(), Errno> {
-        let Some(data) = self.find_database((dir, &name)).await? else { return Ok(()) };
-        if self.getattr(data).await?.kind != FileKind::Regular {
+    /// Returns the data file that the name of a lock file leads to.
+    async fn find_lmdb_data(&self, lock_file: Ino) -> Result<Option<Ino>, Errno> {
+        let Some(Database { mut dir, name }) = self.locks.lmdb.database_of(lock_file) else {
+            return Ok(None);
+        };
+        let (mut names, mut links) = (vec![name], 0);
+        while let Some(name) = names.pop() {
+            let found = match &name[..] {
+                b"" | b"." => continue,
+                b".." if dir == self.root() => break,
+                b".." => self.getattr(self.readdir(dir, 0, 1, false).await?.parent).await,
+                name => self.lookup(dir, name).await,
+            };
+            match found {
+                Ok(Attr { ino, kind: FileKind::Directory, .. }) => dir = ino,
+                Ok(Attr { ino, kind: FileKind::Symlink, .. }) if links < LINKS_MAX => {
+                    // The client does not know where it is mounted.
+                    let target = self.readlink(ino).await?;
+                    if target.starts_with(b"/") {
+                        break;
+                    }
+                    names.extend(target.rsplit(|byte| *byte == b'/').map(<[u8]>::to_vec));
+                    links += 1;
+                }
+                Ok(Attr { ino, kind: FileKind::Regular, .. }) => {
+                    return Ok(self.has_lmdb_magic(ino).await?.then_some(ino));
+                }
+                Ok(_) | Err(Errno::NotFound | Errno::AccessDenied) => break,
+                Err(errno) => return Err(errno),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn has_lmdb_magic(&self, ino: Ino) -> Result<bool, Errno> {
+        let header = self.reader.read(&self.files.get(ino), 0..lmdb::HEADER_BYTES, None).await?;
+        Ok(lmdb::has_magic(&header.concat()))
+    }
+
+    async fn take_guard(&self, handle: Handle, user: LockRequest) -> Result<(), Errno> {
+        let data = self.find_lmdb_data(user.ino).await?;
+        if data.is_none() && !self.has_lmdb_magic(user.ino).await? {
             return Ok(());
         }
-        let header = self.reader.read(&self.files.get(data), 0..lmdb::HEADER_BYTES, None).await?;
-        if !lmdb::is_data_file(&header.concat()) {
-            return Ok(());
-        }
+        let is_resized =
+            |data| self.files.get(data).state().pages.as_ref().is_some_and(|it| it.is_resized);
+        let mode = if data.is_none_or(is_resized) { LockMode::Exclusive } else { LockMode::Shared };
         let (ino, _order) = (user.ino, self.locks.lmdb.order.lock().await);
         // The kernel may not have reported yet that the last user has closed the file.
         self.locks
@@ -84,13 +128,13 @@ impl Fs {
         {
             pages.drop_private(0..u64::MAX);
         }
-        self.locks.lmdb.pair(ino, data);
-        let request = guard(ino, held.unwrap_or(LockMode::Shared));
+        data.into_iter().for_each(|data| self.locks.lmdb.pair(ino, data));
+        let request = guard(ino, held.unwrap_or(mode));
         match self.locks.set(handle, request, false, true).await {
             Err(Errno::WouldBlock) => {
                 log::warn!(
-                    "inode {data}: an LMDB database is refused, because another mount is writing \
-                     it; close it there first"
+                    "inode {ino}: an LMDB database is refused, because another mount may be \
+                     writing it; close it there first"
                 );
                 Err(Errno::Busy)
             }

@@ -4,6 +4,7 @@ use bincode::{Decode, Encode};
 
 use super::{Fs, Handle};
 use crate::locks::Granted;
+use crate::locks::lmdb;
 use crate::session::unpack;
 use okapifs_protocol::types::{
     Conflict, Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
@@ -80,9 +81,9 @@ impl Fs {
             return Ok(self.locks.unrecorded(handle));
         }
         let request = lock.request(ino);
-        match self.locks.lmdb.database_joined_by(&request) {
-            Some(database) => Box::pin(self.join_lmdb(handle, request, (database, wait))).await,
-            None => self.locks.set(handle, request, wait, self.guards_wal()).await,
+        match lmdb::is_join(&request) && self.may_be_lmdb_lock(handle).await {
+            true => Box::pin(self.join_lmdb(handle, request, wait)).await,
+            false => self.locks.set(handle, request, wait, self.guards_wal()).await,
         }
     }
 

@@ -327,7 +327,7 @@ impl Fs {
         let _writing = self.locks.begin_write(ino);
         self.before_change(file).await?;
         self.check_growth(ino, size).await?;
-        self.displace_last_block(file, size).await;
+        self.note_resize(file, size).await;
         let (attr, session) = self.session.change(Effect::Destroys(&[(ino, b"")]), attempt).await?;
         Ok(self.attr_after_change(attr, session).await)
     }
@@ -347,15 +347,19 @@ impl Fs {
         }
     }
 
-    /// Keeps the block that a truncation cuts, because the kernel then writes its page back.
-    async fn displace_last_block(&self, file: &Arc<File>, size: u64) {
-        let is_needed = file.state().pages.as_ref().is_some_and(|pages| !pages.is_exact());
+    /// Prepares a mappable file for a truncation. The kernel will write the page of the cut block
+    /// back, so that block is kept.
+    async fn note_resize(&self, file: &Arc<File>, size: u64) {
+        let is_needed = file.change().pages.as_mut().is_some_and(|pages| {
+            pages.is_resized = true;
+            !pages.is_exact()
+        });
         if is_needed
             && !size.is_multiple_of(BLOCK64)
             && let Ok(content) = self.read_block(file, block_start(size)).await
             && let Some(pages) = &mut file.change().pages
         {
-            pages.displace(content);
+            pages.keep(content);
         }
     }
 

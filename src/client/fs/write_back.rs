@@ -25,7 +25,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 
 use super::{Fs, Handle, Place};
-use crate::content::BLOCK64;
+use crate::content::{BLOCK64, block_start};
 use crate::file::pages::{BLOCK, Pages, Route, blocks};
 use crate::file::patch::{Base, Patch};
 use crate::file::{File, FileState};
@@ -40,6 +40,8 @@ const BATCH: usize = 256;
 const PARK_DELAY: Duration = Duration::from_millis(200);
 const CONFLICT: &str = "bytes that a program had changed through mmap could not be merged with \
                         another writer's (use a file lock for shared bytes)";
+
+const LMDB_IN_USE: &str = "a program had changed an LMDB database that another mount has open";
 
 impl Fs {
     /// Takes whole pages from the kernel. A failure is reported by the next fsync or close.
@@ -132,23 +134,52 @@ impl Fs {
             return vec![Base::Ignored; blocks(&range).count()];
         }
         // An earlier patch may be merged at any moment, and its block is the page's base then.
-        let earlier = |pages: &mut Pages| {
-            let base = |block| Some(Base::Known(pages.patches().get(&block)?.padded()));
-            Vec::from_iter(blocks(&range).map(base))
+        let before = |pages: &mut Pages| {
+            let patch = |block| pages.patches().get(&block).map(Patch::padded);
+            let state = |block| (patch(block).map_or(Base::Unknown, Base::Known), pages.sum(block));
+            blocks(&range).map(state).unzip()
         };
-        let earlier = change_pages(file, earlier);
+        let (mut bases, sums): (Vec<Base>, Vec<Option<u32>>) = change_pages(file, before);
+        // Returns true once all bases are known.
+        let mut search = |parts: Option<Vec<Bytes>>| {
+            let stored = parts.map(|parts| parts.concat());
+            change_pages(file, |pages| {
+                for (index, (block, base)) in blocks(&range).zip(&mut bases).enumerate() {
+                    if *base == Base::Unknown {
+                        let stored = stored.as_ref().map(|all| block_of(all, index));
+                        *base = pages.base(block, sums[index], stored);
+                    }
+                }
+            });
+            !bases.contains(&Base::Unknown)
+        };
         let whole = range.start..range.end.next_multiple_of(BLOCK64);
-        let stored = match self.reader.read_remembered(file, whole.clone()).await {
-            Some(parts) => Some(parts.concat()),
-            None => self.reader.read(file, whole, None).await.ok().map(|parts| parts.concat()),
+        let latest = match self.reader.read_remembered(file, whole.clone()).await {
+            None => self.reader.read(file, whole.clone(), None).await.ok(),
+            remembered => remembered,
         };
-        change_pages(file, |pages| {
-            let base = |(index, (block, earlier)): (usize, (u64, Option<Base>))| {
-                let stored = stored.as_ref().map(|all| block_of(all, index));
-                earlier.unwrap_or_else(|| pages.base(block, stored))
-            };
-            blocks(&range).zip(earlier).enumerate().map(base).collect()
-        })
+        if !search(latest) {
+            for version in change_pages(file, |pages| pages.history.versions_of(&whole)) {
+                if search(self.reader.read_old(version).await) {
+                    break;
+                }
+            }
+        }
+        bases
+    }
+
+    /// Keeps the base of the last page of a cached write that must wait for the grant. A recall
+    /// skips that page, so another mount may change its block meanwhile.
+    pub(super) async fn keep_last_base(&self, file: &File, last_byte: u64) {
+        let block = block_start(last_byte);
+        let may_be_skipped = |state: &FileState| {
+            !state.grant.is_held() && state.pages.as_ref().is_some_and(|it| it.sum(block).is_some())
+        };
+        if may_be_skipped(&file.state())
+            && let Some(parts) = self.reader.read_remembered(file, block..block + BLOCK64).await
+        {
+            file.change().pages.iter_mut().for_each(|pages| pages.keep(parts.concat()));
+        }
     }
 
     /// Starts the task that merges a file's patches, unless it is running.
@@ -226,7 +257,13 @@ impl Fs {
                     sometimes!("a patch is merged");
                     self.buffer_pages(session, file, None, block, &merged).await?;
                 }
-                change_pages(file, |pages| pages.settle(block, &patch.new));
+                change_pages(file, |pages| {
+                    pages.settle(block, &patch.new);
+                    if !merged.starts_with(&patch.new) {
+                        // The kernel may keep the page without the other mount's bytes.
+                        pages.keep(patch.new);
+                    }
+                });
             }
             None => {
                 self.files.mapped_conflicts.fetch_add(1, Relaxed);
@@ -245,6 +282,7 @@ impl Fs {
         let done = Vec::from_iter(parked.pieces().map(|(block, content)| (block, content.clone())));
         let why = match errno {
             Errno::Io => CONFLICT.to_owned(),
+            Errno::Busy => LMDB_IN_USE.to_owned(),
             errno => {
                 format!("pages that a program had changed through mmap were refused ({errno})")
             }

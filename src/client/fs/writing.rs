@@ -68,6 +68,10 @@ impl Fs {
             self.write_granted(session, file, Some(route), place, data).await
         };
         let writing = self.locks.begin_write(file.ino);
+        if let (Route::Cached, Place::At(at) | Place::AtEnd(at)) = (route, place) {
+            let last = at.saturating_add(data.len() as u64).saturating_sub(1);
+            Box::pin(self.keep_last_base(file, last)).await;
+        }
         self.before_change(file).await?;
         let written = self.session.change(Effect::Adds(&[]), attempt).await;
         drop(writing);

@@ -11,6 +11,9 @@
 //!    other mount, the users lose their locks, and their handles fail.
 //! 4. Only the first user and a writing mount store the lock file's pages. Other mounts start from
 //!    that content, and keep their changes to themselves.
+//! 5. The first user sets the data file's size before it read-locks the byte, if it will write
+//!    through a mapping. That counts as a change, because a later page could not be refused in time.
+//! 6. If a lock file's name does not lead to a data file, its users count as writers.
 //!
 //! `fs/databases.rs` applies these rules.
 
@@ -28,9 +31,11 @@ const USERS_BYTE: LockRange = LockRange { start: 0, end: 0 };
 /// LMDB also locks the byte at each reader's process ID, which is far lower.
 const GUARD_BYTE: LockRange = LockRange { start: 1 << 62, end: 1 << 62 };
 pub(crate) const GUARD_OWNER: LockOwner = LockOwner(u64::MAX - 1);
-/// A data file has this number near its start, at a place that depends on LMDB's build.
+/// Both files have this number near their start, at a place that depends on LMDB's build.
 const MAGIC: [u8; 4] = 0xbeef_c0de_u32.to_le_bytes();
 pub(crate) const HEADER_BYTES: u64 = 32;
+/// The size of a lock file is a multiple of this.
+pub(crate) const SLOT_BYTES: u64 = 64;
 
 /// A file with the name of a lock file.
 #[derive(Clone, PartialEq, Debug, Encode, Decode)]
@@ -93,11 +98,9 @@ impl LmdbGuard {
         }
     }
 
-    /// Returns the name of the data file if the request is the one with which a user begins.
-    pub(crate) fn database_joined_by(&self, request: &LockRequest) -> Option<Database> {
-        let joins = (request.kind, request.range, request.mode)
-            == (LockKind::Posix, USERS_BYTE, Some(LockMode::Shared));
-        joins.then(|| Some(self.lock_files.lock().get(&request.ino)?.database.clone()))?
+    /// Returns the name of a lock file's data file.
+    pub(crate) fn database_of(&self, lock_file: Ino) -> Option<Database> {
+        Some(self.lock_files.lock().get(&lock_file)?.database.clone())
     }
 
     pub(crate) fn pair(&self, lock_file: Ino, data: Ino) {
@@ -116,7 +119,13 @@ impl LmdbGuard {
     }
 }
 
-pub(crate) fn is_data_file(header: &[u8]) -> bool {
+/// Returns true if the request is like the one with which a user begins.
+pub(crate) fn is_join(request: &LockRequest) -> bool {
+    (request.kind, request.range, request.mode)
+        == (LockKind::Posix, USERS_BYTE, Some(LockMode::Shared))
+}
+
+pub(crate) fn has_magic(header: &[u8]) -> bool {
     header.chunks(MAGIC.len()).any(|word| word == MAGIC)
 }
 

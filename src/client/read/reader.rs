@@ -145,9 +145,14 @@ impl Reader {
             let is_known = state.grant.is_settled() && state.base.is_some();
             is_known.then(|| compose(&state, &range, state.size()).ok())??
         };
+        self.read_old(view.segments).await
+    }
+
+    /// Reads from stripes that may have been deleted since.
+    pub(crate) async fn read_old(&self, segments: Vec<Segment>) -> Option<Vec<Bytes>> {
         // An invalidation writes neighbouring pages back one at a time.
-        self.prefetch(&view.segments, Unit::Chunk);
-        self.fetch(view.segments).await.ok()
+        self.prefetch(&segments, Unit::Chunk);
+        tokio::time::timeout(READ_TIMEOUT, self.fetch(segments)).await.ok()?.ok()
     }
 
     /// Decides whether a read that began at `since` fails after an unsuccessful attempt.

@@ -53,7 +53,7 @@ errno_table! {
     WouldBlock = EAGAIN, "another process holds the lock";
     Deadlock = EDEADLK, "the holder of the lock is waiting for one of yours";
     NoLocks = ENOLCK, "too many locks on that file";
-    Busy = EBUSY, "that is a volume with snapshots: delete them first";
+    Busy = EBUSY, "that is a volume with snapshots, or an LMDB database that another mount uses: delete the snapshots, or close the database there";
     Away = EHOSTDOWN, "too many of the computers that lend their disks are away";
     NotTried = ECANCELED, "the change was not tried, and must be sent on its own";
 }

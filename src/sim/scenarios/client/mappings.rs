@@ -4,16 +4,21 @@ use tokio::join;
 
 use super::harness::{Client, content, soon, until};
 use super::wal::byte;
-use okapifs_client::fs::{Allocate, Handle, Place};
+use crate::programs::{ROOT, new_inode};
+use okapifs_client::fs::{Allocate, Handle, NewInode, Place, Route};
+use okapifs_protocol::types::FileKind::Symlink;
 use okapifs_protocol::types::LockMode::Shared;
 use okapifs_protocol::types::limits::BLOCK;
 use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::wire::mutations::RenameMode::NoReplace;
 
 stories! { written_back_pages_are_merged:
     both_mounts_keep_their_bytes_of_a_page,
     a_recall_does_not_wait_for_the_merge_of_its_pages,
     a_page_that_changes_the_same_byte_is_parked,
+    a_late_page_is_merged_from_the_version_that_it_has_seen,
     a_page_whose_base_is_gone_is_parked,
+    a_page_takes_cached_writes_between_those_of_another_mount,
     a_page_keeps_a_direct_write_of_its_own_mount,
     a_page_is_merged_by_the_next_client,
     no_quota_refuses_a_page,
@@ -22,6 +27,8 @@ stories! { written_back_pages_are_merged:
 stories! { an_lmdb_database_has_readers_or_one_writer:
     the_first_of_two_writers_fails_and_the_second_goes_on,
     a_writer_keeps_other_mounts_out_until_it_closes,
+    a_first_user_that_has_set_the_size_is_a_writer,
+    a_symbolic_link_does_not_hide_a_database,
     other_files_with_such_names_are_not_guarded,
 }
 
@@ -88,13 +95,40 @@ async fn a_page_that_changes_the_same_byte_is_parked(client: &Client<'_>) {
     assert_eq!(client.fs.mapped_conflicts(), 1);
 }
 
-async fn a_page_whose_base_is_gone_is_parked(client: &Client<'_>) {
+/// Syncs a page after another mount has made this many versions, and this mount has read each.
+async fn sync_after_versions(client: &Client<'_>, versions: u8) -> (Ino, Result<(), Errno>) {
     let (ino, other) = (client.closed(&content(PAGE)).await, client.other());
     let (mut ours, mut theirs) = join!(Page::read(client, ino), Page::read(&other, ino));
-    theirs.sync(4, b"theirs").await.unwrap();
-    client.check(ino, &with(&[(4, b"theirs")])).await;
-    assert_eq!(ours.sync(0, b"ours").await, Err(Errno::Io));
-    other.check(ino, &with(&[(4, b"theirs")])).await;
+    for version in (0..versions).rev() {
+        theirs.sync(4, &[version]).await.unwrap();
+        client.check(ino, &with(&[(4, &[version])])).await;
+    }
+    (ino, ours.sync(0, b"ours").await)
+}
+
+async fn a_late_page_is_merged_from_the_version_that_it_has_seen(client: &Client<'_>) {
+    let (ino, synced) = sync_after_versions(client, 3).await;
+    assert_eq!(synced, Ok(()));
+    client.other().check(ino, &with(&[(0, b"ours\0")])).await;
+}
+
+async fn a_page_whose_base_is_gone_is_parked(client: &Client<'_>) {
+    let (ino, synced) = sync_after_versions(client, 20).await;
+    assert_eq!(synced, Err(Errno::Io));
+    client.other().check(ino, &with(&[(4, &[0])])).await;
+}
+
+async fn a_page_takes_cached_writes_between_those_of_another_mount(client: &Client<'_>) {
+    let (ino, other) = (client.closed(&content(PAGE)).await, client.other());
+    let (mut ours, theirs) = join!(Page::read(client, ino), other.open(ino));
+    for byte in [b'1', b'2'] {
+        other.write(theirs, 100, &[byte]).await;
+        let (by, data) = ((ours.1, Route::Cached), vec![byte].into());
+        client.fs.write_after(None, by, Place::At(4), data, false).await.unwrap();
+    }
+    // The request of the last write has not arrived yet.
+    ours.sync(0, b"ours3").await.unwrap();
+    other.check(ino, &with(&[(0, b"ours3"), (100, b"2")])).await;
 }
 
 async fn a_page_keeps_a_direct_write_of_its_own_mount(client: &Client<'_>) {
@@ -156,8 +190,12 @@ impl Client<'_> {
 
 impl<'a> User<'a> {
     async fn join(client: &'a Client<'a>, dir: Ino) -> Result<Self, Errno> {
+        Self::join_as(client, dir, b"data.mdb").await
+    }
+
+    async fn join_as(client: &'a Client<'a>, dir: Ino, data: &[u8]) -> Result<Self, Errno> {
         let lock_file = client.open_named(dir, b"lock.mdb").await;
-        let user = Self(client, [lock_file, client.open_named(dir, b"data.mdb").await]);
+        let user = Self(client, [lock_file, client.open_named(dir, data).await]);
         client.try_lock(lock_file, byte(0, 1, Shared)).await.map(|()| user)
     }
 
@@ -192,6 +230,31 @@ async fn a_writer_keeps_other_mounts_out_until_it_closes(client: &Client<'_>) {
     }
     until(|| client.holders(lock_file).is_empty()).await;
     User::join(&other, dir).await.unwrap().write().await.unwrap();
+}
+
+async fn a_first_user_that_has_set_the_size_is_a_writer(client: &Client<'_>) {
+    let (dir, other) = (client.database(LMDB_HEADER).await, client.other());
+    let data = client.fs.lookup(dir, b"data.mdb").await.unwrap().ino;
+    client.open(data).await;
+    client.truncate(data, 1 << 20).await.unwrap();
+    User::join(client, dir).await.unwrap();
+    assert_eq!(User::join(&other, dir).await.err(), Some(Errno::Busy));
+}
+
+async fn a_symbolic_link_does_not_hide_a_database(client: &Client<'_>) {
+    for (target, admits_readers) in [("../DIR/./moved", true), ("/mnt/moved", false)] {
+        let (dir, other) = (client.database(LMDB_HEADER).await, client.other());
+        let name = dir.to_string() + "-database";
+        let entries = client.fs.readdir(Ino::ROOT, 0, u32::MAX, false).await.unwrap().entries;
+        let old = &entries.iter().find(|entry| entry.ino == dir).unwrap().name;
+        client.fs.rename(Ino::ROOT, old, Ino::ROOT, name.as_bytes(), NoReplace).await.unwrap();
+        client.fs.rename(dir, b"data.mdb", dir, b"moved", NoReplace).await.unwrap();
+        let link = NewInode { target: target.replace("DIR", &name).into(), ..new_inode(Symlink) };
+        client.fs.make(ROOT, dir, b"data.mdb", link).await.unwrap();
+        let ours = User::join_as(client, dir, b"moved").await.unwrap();
+        let theirs = User::join_as(&other, dir, b"moved").await;
+        assert_eq!((theirs.is_ok(), ours.write().await.is_err()), (admits_readers, admits_readers));
+    }
 }
 
 async fn other_files_with_such_names_are_not_guarded(client: &Client<'_>) {
