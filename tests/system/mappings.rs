@@ -13,7 +13,7 @@ use crate::posix::calls::{Mapping, errno};
 
 tests![
     two_dirty_copies_of_a_page_are_merged,
-    two_changes_of_one_byte_park_the_second,
+    two_changes_of_one_byte_park_one_page,
     a_full_volume_takes_mapped_pages_but_no_growth,
     lmdb_has_readers_on_two_mounts_or_a_writer_on_one,
 ];
@@ -60,11 +60,15 @@ fn two_dirty_copies_of_a_page_are_merged() {
     assert!(!cluster.mount_log().contains("through mmap"));
 }
 
-fn two_changes_of_one_byte_park_the_second() {
+fn two_changes_of_one_byte_park_one_page() {
     let (cluster, one, two) = two_mounts();
-    assert_eq!(change_on_both([&one, &two], [(0, "one"), (2, "two")]), [0, libc::EIO]);
+    let expected = match change_on_both([&one, &two], [(0, "one"), (2, "two")]) {
+        [0, libc::EIO] => "one........",
+        [libc::EIO, 0] => "..two......",
+        results => panic!("exactly one sync must fail, not {results:?}"),
+    };
     for mount in [&one, &two] {
-        assert_eq!(shell(mount, "cat file"), "one........");
+        assert_eq!(shell(mount, "cat file"), expected);
     }
     let page = text(&cluster.okapifs(&["metrics"]));
     let mut counts = page.lines().filter(|line| line.starts_with("okapifs_mapped_conflicts_total"));
