@@ -2,6 +2,8 @@
 
 use std::io::IoSlice;
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 
 use bytes::Bytes;
 use fuser::{
@@ -163,7 +165,7 @@ pub(super) fn write(
     let range = offset..offset + written_bytes;
     let page = locked_page(range.clone(), page_bytes());
     let cached = (route == Route::Cached).then(|| on.mine.fs.begin_cached_write(ino, range, page));
-    on.change(Kind::Write, by, reply, vec![(ino, None)], move |my, reply| async move {
+    let work = move |my: Arc<Shared>, reply| async move {
         let result = my.write(write, data).await;
         // A notification could wait for the page that a cached write has locked.
         let has_stale_size = result != Ok(offset) && route != Route::WriteBack;
@@ -175,6 +177,10 @@ pub(super) fn write(
         if has_stale_size && !is_direct {
             my.tell_current_end(ino).await;
         }
+    };
+    on.change(Kind::Write, by, reply, vec![(ino, None)], |my, reply| {
+        reply.question().is_write_back.store(route == Route::WriteBack, SeqCst);
+        work(my, reply)
     });
 }
 

@@ -72,6 +72,9 @@ pub(super) struct Question<R> {
     interrupted: Notify,
     /// Any signal abandons the request, because it is a wait that has not started.
     pub(super) ends_at_signal: AtomicBool,
+    /// The request is a write-back, whose thread may not be the one that has changed the pages.
+    /// Other programs would get its error, so it is never abandoned.
+    pub(super) is_write_back: AtomicBool,
     /// This comes last, because it must be dropped after the reply.
     pub(super) call: Call,
 }
@@ -121,6 +124,9 @@ impl<R: Answer> Waiting for Question<R> {
     }
 
     fn abandon(&self) {
+        if self.is_write_back.load(Ordering::SeqCst) {
+            return;
+        }
         self.interrupt();
         let answer = {
             let mut answer = self.answer.lock();
@@ -169,6 +175,7 @@ impl<R: Answer> Reply<R> {
             is_watched: AtomicBool::new(false),
             interrupted: Notify::new(),
             ends_at_signal: AtomicBool::new(false),
+            is_write_back: AtomicBool::new(false),
         }))
     }
 
@@ -270,6 +277,7 @@ pub(super) mod tests {
             is_watched: AtomicBool::new(false),
             interrupted: Notify::new(),
             ends_at_signal: AtomicBool::new(false),
+            is_write_back: AtomicBool::new(false),
         };
         (Reply(Arc::new(question)), heard)
     }
@@ -296,6 +304,15 @@ pub(super) mod tests {
         assert_eq!(reply.send(|answer| answer.say(Ok("opened"))), Delivery::Abandoned);
         drop(question);
         assert_eq!(heard.iter().collect::<Vec<_>>(), [Err(Errno::Interrupted)]);
+    }
+
+    #[test]
+    fn a_write_back_outlives_its_thread() {
+        let (reply, heard) = asked();
+        reply.question().is_write_back.store(true, Ordering::SeqCst);
+        reply.question().abandon();
+        assert_eq!(reply.send(|answer| answer.say(Ok("written"))), Delivery::Taken);
+        assert_eq!(heard.iter().collect::<Vec<_>>(), [Ok("written")]);
     }
 
     #[test]
