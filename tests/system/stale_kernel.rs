@@ -74,7 +74,7 @@ fn followers_of_a_local_log_read_no_zeros() {
     let rounds = || iter::repeat_with(pause).take_while(|()| !is_done.load(Relaxed));
     thread::scope(|scope| {
         for mut follower in followers {
-            scope.spawn(|| rounds().for_each(|()| drop(fs::metadata(&path).expect("it exists"))));
+            scope.spawn(|| rounds().for_each(|()| assert!(path.is_file())));
             scope.spawn(move || {
                 let mut read = [0; 4096];
                 for () in rounds() {
