@@ -6,7 +6,7 @@
 //! | inodes that the kernel knows, and cached metadata | about a third | 180,000 and 220,000 |
 //! | cached blocks | 7.5 % | 96 MiB |
 //! | extent maps | 5 % | 262,144 extents |
-//! | checksums of mappable pages | 3 % | those of 8 to 16 GiB |
+//! | checksums of mappable pages | 3 % | enough for 8 to 16 GiB of pages |
 //!
 //! Patches of mapped pages can briefly take another fifth, while a file passes to another mount.
 //!

@@ -16,8 +16,8 @@
 //! | gone | ENOENT, so that the kernel sends the rename, which then fails with ENOENT |
 //! | an inode that the kernel has not seen there | ESTALE, so that the kernel starts again |
 //!
-//! `/proc` does not show a rename through io_uring, or that of a program which this process cannot
-//! examine. Such a caller gets ESTALE once, whatever its call is.
+//! `/proc` does not show a rename through io_uring, or any call of a program that this process
+//! cannot examine. Such a caller gets ESTALE once, whatever its call is.
 //!
 //! Delete this when the kernel sends every rename, even between two names of one inode.
 
