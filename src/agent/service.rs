@@ -63,6 +63,9 @@ impl Service {
                 false => task::blocking(self.is_machine_stopping).await.ok(),
             }
             .map(Response::IsUnmounting),
+            Request::HasUnmounted => {
+                Some(Response::HasUnmounted(self.has_unmounted.load(Ordering::Relaxed)))
+            }
             Request::Unmounted => {
                 self.has_unmounted.store(true, Ordering::Relaxed);
                 self.peers.refresh().await;
@@ -95,7 +98,7 @@ fn is_allowed(caller: &Identity, node: &str, request: &Request) -> bool {
         caller.role == Role::Client && [FIRST_MACHINE, node].contains(&&*caller.name);
     match (request, caller.role) {
         (_, Role::Server) => false,
-        (Request::Status | Request::IsUnmounting, _) => true,
+        (Request::Status | Request::IsUnmounting | Request::HasUnmounted, _) => true,
         (Request::Holders(_), role) => role == Role::Monitor,
         (Request::Restart { .. }, Role::Monitor) => true,
         (

@@ -3,7 +3,7 @@
 /// Every visible command is in exactly one group.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Run a cluster", &["up", "down", "join", "init", "setup", "upgrade", "config", "agent"]),
-    ("Use the files", &["mount", "umount", "sync", "md5sum", "suspend", "gui"]),
+    ("Use the files", &["mount", "umount", "sync", "parked", "md5sum", "suspend", "gui"]),
     (
         "Back up and restore",
         &["restore", "history", "snapshot", "diff", "mirror", "recover", "rescue"],

@@ -36,8 +36,10 @@ mod mirror;
 mod monitor;
 mod mount;
 mod mount_guard;
+mod mount_sentinel;
 mod notify;
 mod options;
+mod parked;
 mod plugin;
 mod recover;
 mod rescue;
@@ -109,6 +111,7 @@ enum Command {
     SimulateLoss(simulate_loss::Arguments),
     Check(check::Arguments),
     Sync(sync::Arguments),
+    Parked(parked::Arguments),
     Md5sum(md5sum::Arguments),
     Bench(bench::Arguments),
     Setup(setup::Arguments),
@@ -145,6 +148,8 @@ enum Command {
     #[command(hide = true)]
     MountGuard(mount_guard::Arguments),
     #[command(hide = true)]
+    MountSentinel(mount_sentinel::Arguments),
+    #[command(hide = true)]
     Janitor(janitor::Arguments),
     Shard(shard::Arguments),
     Recover(recover::Arguments),
@@ -160,6 +165,7 @@ impl Command {
             Self::Server(command) => command.is_daemon(),
             Self::Mount(_)
             | Self::MountGuard(_)
+            | Self::MountSentinel(_)
             | Self::Agent(_)
             | Self::Plugin(_)
             | Self::Csi(_)
@@ -213,6 +219,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::SafeToStop(arguments) => return safe_to_stop::run(&arguments, cluster),
         Command::SimulateLoss(arguments) => return simulate_loss::run(&arguments, cluster),
         Command::Check(arguments) => return check::run(&arguments, cluster),
+        Command::Parked(arguments) => parked::run(arguments, cluster),
         Command::Sync(arguments) => sync::run(&arguments),
         Command::Md5sum(arguments) => return md5sum::run(&arguments),
         Command::Bench(arguments) => bench::run(&arguments),
@@ -241,6 +248,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Server(command) => server::run(&command, cluster),
         Command::Mount(arguments) => mount::run(&arguments, cluster),
         Command::Umount(arguments) => umount::run(&arguments),
+        Command::MountSentinel(arguments) => mount_sentinel::run(arguments),
         Command::MountGuard(arguments) => mount_guard::run(arguments),
         Command::Janitor(arguments) => janitor::run(&arguments),
         Command::Shard(arguments) => return shard::run(&arguments),

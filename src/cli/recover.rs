@@ -153,7 +153,7 @@ fn explain(plan: &Plan<'_>, makes_authority: bool, has_new_authority: bool) {
     let name = &plan.source.name;
     print::line(match plan.source.time {
         Some(time) => format!(
-            "\nThe backup on {name} will be recovered. Changes after {} are lost, even if they were synced.",
+            "\nThe backup on {name} will be recovered. Changes after {} are lost. Synced ones are among them, unless one monitor voted and the metadata had a second copy.",
             when::printed(time.seconds)
         ),
         None => format!(

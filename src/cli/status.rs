@@ -158,6 +158,7 @@ fn show(Report { fleet, outlook, unequal, .. }: &Report, spare: &str, long: bool
         counted(stripes.missing_shards, "shard")
     ));
     print::line(spare);
+    fleet.notes.iter().for_each(print::line);
     if let Some(history) = outlook.and_then(summary::history) {
         print::line(history);
     }

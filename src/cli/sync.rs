@@ -12,7 +12,7 @@ use okapifs_runtime::system::mount_sync::sync_and_report;
 
 /// Flush a mount's buffered writes and wait until they are durable.
 ///
-/// sync(1) does not reach FUSE filesystems. This command fails if another machine has taken a lock
+/// Unlike sync(1), this command waits for the cluster, and reports errors. It fails if another machine has taken a lock
 /// during an outage. It also fails if earlier changes were lost, unless the file's own fsync or
 /// close has reported that. It reports each loss once, to whichever user runs it first.
 #[derive(clap::Args, Debug)]

@@ -13,7 +13,7 @@ use super::activity::Activity;
 use super::config::{Config, ConnectError, Remember, View};
 use super::deferred_ops::sender;
 use super::files::Files;
-use super::fs::{Fs, KERNEL_EXPIRY, keep_snapshots, park};
+use super::fs::{Fs, KERNEL_EXPIRY, keep_snapshots};
 use super::grants::Grants;
 use super::journal::{Duty, Journal};
 use super::locks::Locks;
@@ -23,12 +23,12 @@ use super::net::counts::{Counted, Counts};
 use super::net::link::{Monitors, Shards};
 use super::net::monitors::MonitorLink;
 use super::net::servers::ServerLinks;
+use super::parked::{Spool, park};
 use super::read::blocks::Blocks;
 use super::read::reader::Reader;
 use super::reconnect::{self, Reconnector};
 use super::session::Session;
 use super::write::flusher::Flusher;
-use super::write::lost_found::LostFound;
 use super::write::pipeline;
 use super::write::placer::Placer;
 use crate::memory::MemoryBudget;
@@ -97,7 +97,10 @@ impl Fs {
         let fs = Self::assemble(config, memory, session, (monitors, counts), notices, lost);
         fs.attach_through(&link, None);
         match fs.start(view, run_lock).await {
-            Ok(()) => Ok(fs),
+            Ok(()) => {
+                fs.tend_spool();
+                Ok(fs)
+            }
             Err(error) => {
                 fs.session.end().await;
                 Err(error)
@@ -131,6 +134,7 @@ impl Fs {
         );
         let fs = Self::assemble(config, memory, session, (monitors, counts), notices, lost);
         fs.start_again(view, run_lock);
+        fs.tend_spool();
         fs.attach_through(&link, Some(Instant::now() + KERNEL_EXPIRY));
         Ok(fs)
     }
@@ -171,19 +175,8 @@ impl Fs {
 
     async fn save_and_close(&self) -> Option<String> {
         let synced = tokio::select! {
-            synced = self.sync_all() => synced,
-            () = self.is_stalled() => {
-                let unsaved = self.session.deferred.lock().stop();
-                for unsaved in unsaved.iter().filter(|unsaved| unsaved.step.parent().is_some()) {
-                    log::error!("{} may be lost", reconnect::described(&unsaved.step));
-                }
-                if !self.reconnector.is_loaded() {
-                    park(self.journal(), &self.config.run_dir, &self.config.mountpoint);
-                }
-                let trouble = self.grants.keep_all(self.files.all()).await;
-                log::error!("{trouble}");
-                return Some(trouble);
-            }
+            synced = self.commit_all() => synced,
+            () = self.is_stalled() => return self.park_unsaved().await,
         };
         // No data is lost if this times out, because the monitors end the session on their own.
         if tokio::time::timeout(CLOSE_TIMEOUT, self.give_back()).await.is_err() {
@@ -191,11 +184,41 @@ impl Fs {
                 "the monitors do not answer, so this mount's session stays open until it times out"
             );
         }
+        self.delete_copy().await;
         let errno = synced.err()?;
         log::error!("not everything that was written could be saved: {errno}");
         Some(format!(
             "some written data could not be saved ({errno}); the mount's log names the files"
         ))
+    }
+
+    /// Parks the changes that the cluster does not accept. Returns a message for the user.
+    async fn park_unsaved(&self) -> Option<String> {
+        self.session.mute();
+        let dir = self.flusher.spool.dir().display();
+        let trouble = if self.journal().is_complete() {
+            match self.park_for_good().await {
+                Ok(None) => return None,
+                Ok(Some(entry)) if entry.awaits_replay() => {
+                    format!("they are parked in {dir}, and the next mount here saves them")
+                }
+                Ok(Some(_)) => format!("they are parked in {dir}: see `okapifs parked list`"),
+                Err(error) => format!("they are lost, because they cannot be parked: {error}"),
+            }
+        } else {
+            for unsaved in self.session.deferred.lock().stop() {
+                log::error!("{} may be lost", reconnect::described(&unsaved.step));
+            }
+            if !self.reconnector.is_loaded() {
+                park(self.journal(), &self.config.run_dir);
+            }
+            self.grants.keep_all(self.files.all()).await;
+            format!("they are parked in {dir}: see `okapifs parked list`")
+        };
+        let trouble =
+            format!("the cluster cannot be reached, so the latest writes are not in it: {trouble}");
+        log::error!("{trouble}");
+        Some(trouble)
     }
 
     /// Prepares for the machine to sleep: releases all grants and leases, so that other mounts need
@@ -240,7 +263,7 @@ impl Fs {
     }
 
     /// Resolves when the cluster has accepted no data for [`STALL_TIMEOUT`].
-    async fn is_stalled(&self) {
+    pub(crate) async fn is_stalled(&self) {
         let (mut left, mut ticks) = (self.unsaved(), 0);
         while ticks < STALL_TIMEOUT.as_secs() {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -259,6 +282,8 @@ impl Fs {
             state.grant.recall();
         }
         self.grants.release(held).await;
+        // A recovery has ended this session anyway.
+        self.session.await_copy().await.ok();
         self.session.end().await;
     }
 
@@ -284,7 +309,7 @@ impl Fs {
             Arc::clone(&session),
             placer,
             Arc::clone(&blocks),
-            LostFound::new(&config.run_dir, &config.mountpoint),
+            Arc::new(Spool::new(&config, Arc::clone(&session))),
             memory.unsaved_bytes(),
         );
         task::spawn(pipeline::run_all(Arc::clone(&flusher), lanes));
@@ -307,7 +332,7 @@ impl Fs {
         let locks = Locks::new(Arc::clone(&session), Arc::clone(&files));
         task::spawn(Arc::clone(&locks.waits).keep());
         let loans = Mutex::new(reconnect::Loans::new(&session.journal));
-        let (inheritance, is_loading) = Default::default();
+        let (inheritance, is_loading, contained_losses) = Default::default();
         let reconnector = Arc::new(Reconnector {
             session,
             files,
@@ -317,6 +342,7 @@ impl Fs {
             loans,
             inheritance,
             is_loading,
+            contained_losses,
         });
         let fs = Self::new(config, memory, &reconnector, reader, counts);
         task::spawn(handle_notices(notices, Arc::clone(&reconnector), Arc::clone(&fs.activity)));

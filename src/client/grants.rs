@@ -285,23 +285,17 @@ impl Grants {
         result.await.unwrap_or(Err(Errno::Io.into()))
     }
 
-    /// Saves all uncommitted data on local disk, for a mount that shuts down while the cluster
-    /// accepts nothing. Returns a message for the user.
-    pub(crate) async fn keep_all(&self, files: Vec<Arc<File>>) -> String {
+    /// Parks all uncommitted data file by file, for a mount that has no complete journal.
+    pub(crate) async fn keep_all(&self, files: Vec<Arc<File>>) {
         for file in files {
             let patches = file.state().pages.as_ref().map(|pages| pages.to_park(|_| true));
             for unsaved in
                 self.take_unsaved(&file).into_iter().chain(patches.filter(|it| !it.is_empty()))
             {
                 let why = "the mount has ended while the cluster could not be reached";
-                self.flusher.lost_found.keep(file.ino, unsaved, why.to_owned()).await;
+                self.flusher.keep(&file, &unsaved, why.to_owned()).await;
             }
         }
-        format!(
-            "the cluster cannot be reached, so the latest writes are not in it: they are kept in {}, and the mount's log \
-             names the files",
-            self.flusher.lost_found.dir().display()
-        )
     }
 
     /// Takes all data of a file that may not have reached the cluster.

@@ -18,6 +18,7 @@
 //! | the loss of a session | `session::contact` (diagram), `session`, `reconnect` |
 //! | the calls that fail after a loss | `losses` |
 //! | the state that survives a crash or an upgrade | `journal`, `reconnect::restart` |
+//! | unsaved changes on the machine's disk, and their replay by a later mount | [`parked`] |
 //! | file locks (flock and fcntl) | `locks` |
 //! | reports for `okapifs who` and `okapifs top` | `activity` |
 //! | connections | `net` |
@@ -58,6 +59,7 @@ mod memory;
 mod metadata_cache;
 mod mutex;
 pub mod net;
+pub mod parked;
 mod prefetch;
 mod read;
 mod recalls;

@@ -3,6 +3,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 
 use fuser::{INodeNo, Request};
 use tokio::runtime::Handle as Runtime;
@@ -144,6 +145,11 @@ impl Adapter {
             let asked = reply.question();
             let call = requester.run(call(Arc::clone(&my), reply));
             async move {
+                let is_write_back = asked.is_write_back.load(SeqCst);
+                if !is_write_back && my.is_fenced(requester.thread).await {
+                    // Dropping the call answers with EIO.
+                    return;
+                }
                 call.await;
                 if asked.is_abandoned() {
                     my.fs.changed_unseen(changed).await;

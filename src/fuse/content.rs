@@ -13,6 +13,7 @@ use fuser::{
 use super::adapter::Adapter;
 use super::answer::{answer, at_once, contained};
 use super::attempts::Attempts;
+use super::fences;
 use super::metrics::{self, Kind, Wait};
 use super::mount_state::Shared;
 use super::privileges::Author;
@@ -35,7 +36,7 @@ pub(super) fn create(
 ) {
     let (dir, name) = (on.ino(dir), name.to_vec());
     let (mode, open) = (permissions(mode), translate::open_mode(flags));
-    let exclusive = flags & libc::O_EXCL != 0;
+    let (exclusive, thread) = (flags & libc::O_EXCL != 0, by.pid());
     let truncator = (flags & libc::O_TRUNC != 0).then(|| Author::by_user(by));
     let opener = Opener { uid: caller.uid, reader: Reader::of(by), mode: open, truncator };
     let changed = vec![(dir, Some(name.clone()))];
@@ -45,6 +46,9 @@ pub(super) fn create(
         loop {
             match my.fs.create(caller, dir, &name, mode, open).await {
                 Ok((attr, handle)) => {
+                    if exclusive {
+                        my.fs.created_exclusively(attr.ino, || fences::group_of(thread));
+                    }
                     return my.created(named, &attr, (handle, open), reply).await;
                 }
                 Err(Errno::Exists) if !exclusive => {}
@@ -153,7 +157,8 @@ pub(super) fn write(
     let (written_bytes, syncs) = (write.length.into(), u64::from(write.sync && is_direct));
     let load = Load { written_bytes, transfers: 1, syncs, ..Load::default() };
     on.mine.fs.activity.count((by.pid(), by.uid()), write.ino, Some(write.handle), load);
-    if on.may_skip_queue(by) && !write.may_be_later_piece() {
+    let caller = if route == Route::WriteBack { 0 } else { by.pid() };
+    if on.may_skip_queue(by) && !write.may_be_later_piece() && on.mine.is_trusted(caller) {
         let (wait, call) = (Wait::begin(Kind::Write.on(write.ino)), on.arrive(by));
         let written = call.run_at_once(|| on.mine.try_write(&on.runtime, write, data));
         if let Some(result) = written.filter(|result| result.is_ok() || !is_direct) {

@@ -21,6 +21,7 @@ use super::notify::Notifier;
 use super::pieces::Pieces;
 use super::retries::Retries;
 use super::translate::{Nodes, Numbers};
+use super::trusted::Trusted;
 use super::watch::Watch;
 use super::workarounds::pause::Pause;
 use super::workarounds::removals::Removals;
@@ -66,6 +67,8 @@ pub(super) struct Shared {
     pub invalidations: Sender<Invalidation>,
     /// Writes after which a truncation is refused.
     pub failed_writes: FailedWrites,
+    /// The threads that hold no lost lock.
+    pub trusted: Trusted,
     /// Direct appends that have had to wait.
     pub pieces: Arc<Pieces>,
 }
@@ -95,6 +98,7 @@ impl Shared {
             lost_renames: LostRenames::new(journal),
             moved_dirs: MovedDirs::new(mountpoint),
             failed_writes: FailedWrites::default(),
+            trusted: Trusted::default(),
             pieces: Arc::default(),
             notifier,
             watch: Arc::new(Watch::new()),

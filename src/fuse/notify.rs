@@ -60,8 +60,8 @@ impl Notifier {
     }
 
     /// Expires a cached name, so that the kernel looks it up again before using it. Programs that
-    /// have it open or use it as their working directory keep the entry. Linux before 6.2 removes
-    /// the entry instead.
+    /// have it open or use it as their working directory keep the entry. Linux before 6.5 (or
+    /// 6.1.110) removes the entry instead.
     pub(super) fn inval_entry(&self, dir: INodeNo, name: &[u8]) -> io::Result<()> {
         let name = OsStr::from_bytes(name);
         match self.session().expire_entry(dir, name) {

@@ -60,6 +60,7 @@ impl Shared {
     pub(super) async fn write(self: &Arc<Self>, write: Write, data: Bytes) -> Result<u64, Errno> {
         let Write { ino, handle, route, offset, sync, by, .. } = write;
         if route == Route::WriteBack {
+            self.fence_mapping(ino, handle).await;
             self.fs.write_back(handle, offset, data).await;
             return Ok(offset);
         }

@@ -23,7 +23,7 @@ pub mod store;
 
 #[cfg(any(test, feature = "testing"))]
 pub use service::run_with;
-pub use service::{Bootstrap, Config, Milestone, RunError, run};
+pub use service::{Bootstrap, Config, Milestone, RunError, is_outdated, run};
 
 #[cfg(test)]
 okapifs_runtime::interpose_libc!();

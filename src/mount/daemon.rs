@@ -119,6 +119,9 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
         }
         connected => connected?,
     };
+    if !matches!(request.launch, Launch::Restart | Launch::Successor) {
+        task::block_on(&runtime, fs.replay_parked());
+    }
     if let Some(only) = fs.kept_to() {
         let monitors = request.source.monitors.join(",");
         let note = format!("this client may see only {only}: mount {monitors}:{only}");

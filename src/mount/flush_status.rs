@@ -21,7 +21,8 @@
 //! namespace or has open files. In that case the reply covers all data that was written before the
 //! request.
 //!
-//! `okapifs suspend` uses the same protocol with a different [`Occasion`].
+//! `okapifs suspend` and the [sentinel](super::sentinel) use the same protocol with other
+//! [`Occasion`]s.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Write};
@@ -62,6 +63,8 @@ pub enum Occasion {
     Suspend = b's' as isize,
     /// The machine has woken up.
     Resume = b'r' as isize,
+    /// A program has called sync(2).
+    Sync = b'y' as isize,
 }
 
 /// The progress of a mount's shutdown.
@@ -121,6 +124,12 @@ async fn answer(
             lender.keep();
             return String::new();
         }
+        if occasion == Occasion::Sync as u8 {
+            if let Err(error) = fs.save_or_park().await {
+                log::error!("sync(2) returns with changes unsaved: {error}");
+            }
+            return String::new();
+        }
         if occasion != Occasion::Suspend as u8 {
             return settle(&fs, stage).await;
         }
@@ -145,7 +154,7 @@ async fn answer(
 /// Waits until all earlier writes are durable. Returns a description of any unsaved data.
 async fn settle(fs: &Fs, stage: watch::Receiver<Stage>) -> String {
     let synced = async {
-        let synced = fs.sync_all().await;
+        let synced = fs.commit_all().await;
         if matches!(*stage.borrow(), Stage::Mounted) {
             return synced.err().map_or_else(String::new, |errno| {
                 format!("some written data could not be saved ({errno}); the mount's log names the files")
@@ -188,12 +197,18 @@ impl FlushWaiter {
         Ok(names()?.iter().filter_map(|name| Self::connect(name).ok()).collect())
     }
 
+    /// Sends the question, and returns the daemon's process ID and the stream of its reply.
+    pub(super) fn ask(mut self, occasion: Occasion) -> io::Result<(u32, UnixStream)> {
+        self.0.write_all(&[occasion as u8])?;
+        Ok((socket_peercred(&self.0)?.pid.as_raw_nonzero().get().cast_unsigned(), self.0))
+    }
+
     /// Waits until all written data is durable.
-    pub fn until_safe(mut self, occasion: Occasion) -> anyhow::Result<()> {
+    pub fn until_safe(self, occasion: Occasion) -> anyhow::Result<()> {
         let unheard = "the mount's process exited unexpectedly: the latest writes may be lost";
-        self.0.write_all(&[occasion as u8]).context(unheard)?;
+        let (_, reply) = self.ask(occasion).context(unheard)?;
         let mut said = Vec::new();
-        for byte in BufReader::new(self.0).bytes() {
+        for byte in BufReader::new(reply).bytes() {
             match byte {
                 Ok(b'\n') if said.is_empty() => return Ok(()),
                 Ok(b'\n') => bail!("{}", String::from_utf8_lossy(&said)),

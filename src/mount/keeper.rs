@@ -4,6 +4,8 @@
 //! If no daemon can continue, the keeper aborts the connection. Closing it is not enough: a thread
 //! of the dead daemon may be invalidating a page that is being read, and keeps the device open
 //! while it waits for that read. The keeper then mounts again, unless an agent does that.
+//!
+//! The keeper also holds the mount's [sentinel](super::sentinel).
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -17,10 +19,11 @@ use anyhow::{Context, ensure};
 use super::background;
 use super::flush_status::is_daemon_stuck;
 use super::lifeline::{Descriptors, Partner, THIS_PROGRAM};
+use super::sentinel::Sentinel;
 use okapifs_agent::processes::{RenamedFiles, pass_birth_lock};
 use okapifs_agent::restarts;
-use okapifs_client::fs::park;
 use okapifs_client::journal::{Duty, Journal};
+use okapifs_client::parked::park;
 use okapifs_fuse as fuse;
 
 /// The pause after a daemon could not be started, for example for lack of memory.
@@ -64,9 +67,12 @@ impl Orders {
 /// The keeper's main function.
 pub fn run(orders: &Orders) -> anyhow::Result<()> {
     // A service manager signals both processes, and the daemon needs its keeper to the end.
-    on_sigterm(ignore as *const () as libc::sighandler_t);
+    ignore_sigterm();
     let (daemon, kit, pending) =
         Partner::parent().context("only a mount can start this command")?;
+    let sentinel = keep_sentinel(orders, &daemon, &kit);
+    let sentinel =
+        sentinel.inspect_err(|error| log::warn!("sync(2) will not reach this mount: {error}"));
     let is_given = pending.map_or(Ok(false), |pending| pending.is_given_to(daemon.pid()));
     let is_given = is_given.context("the outcome of the upgrade is unknown")?;
     let journal = restart_while_possible(orders, daemon, &kit, is_given);
@@ -79,13 +85,28 @@ pub fn run(orders: &Orders) -> anyhow::Result<()> {
         connection.cut().context("the connection cannot be aborted")?;
     }
     if let (Some(journal), Duty::Serving | Duty::Closing) = (journal, duty) {
-        park(&journal, &orders.run_dir, &orders.at.to_string_lossy());
+        park(&journal, &orders.run_dir);
     }
+    drop(sentinel);
     on_sigterm(libc::SIG_DFL);
     match orders.remounts && (duty != Duty::Standby || fuse::is_dead(&orders.at)) {
         true => mount_again(&connection, orders),
         false => Ok(()),
     }
+}
+
+/// Starts the sentinel, and then lets the daemon report that the mount is ready.
+fn keep_sentinel(
+    orders: &Orders,
+    daemon: &Partner,
+    kit: &Descriptors,
+) -> std::io::Result<Option<Sentinel>> {
+    let tried = daemon.notifier()?;
+    let Some(state) = &kit.state else {
+        tried();
+        return Ok(None);
+    };
+    Sentinel::keep(orders.device.clone(), state.journal.try_clone()?, tried).map(Some)
 }
 
 /// Returns the last daemon's journal, if it had a readable one. `is_given` is true if a predecessor
@@ -187,6 +208,10 @@ fn mount_again(connection: &fuse::Connection, orders: &Orders) -> anyhow::Result
 
 /// Unlike `SIG_IGN`, a handler is not inherited by the programs that the keeper starts.
 extern "C" fn ignore(_: libc::c_int) {}
+
+pub(super) fn ignore_sigterm() {
+    on_sigterm(ignore as *const () as libc::sighandler_t);
+}
 
 fn on_sigterm(handler: libc::sighandler_t) {
     // SAFETY: the handler is the default one or does nothing.

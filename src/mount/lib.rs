@@ -24,5 +24,6 @@ mod lifeline;
 pub mod names;
 pub mod options;
 pub mod request;
+pub mod sentinel;
 mod serving;
 mod successor;

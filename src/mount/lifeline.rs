@@ -1,7 +1,7 @@
 //! The socket pair between a daemon and its keeper. It carries the mount's descriptors to the
 //! process that is started, and tells each process when the other has died.
 
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
@@ -25,6 +25,7 @@ pub(super) const THIS_PROGRAM: &str = "/proc/self/exe";
 
 /// A process with a stuck thread keeps its socket open, so its state is checked this often.
 const CHECK_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
+const SENTINEL_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 /// The shortest time between the starts of two keepers.
 const REPLACEMENT_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -63,6 +64,8 @@ pub(super) struct Lifeline {
     /// `None` once it is dismissed.
     keeper: Arc<Mutex<Option<Running>>>,
     kit: Arc<Descriptors>,
+    /// The socket to the first keeper.
+    first: UnixStream,
 }
 
 impl Descriptors {
@@ -147,6 +150,13 @@ impl Partner {
         Ok(Self { process: Running::unready(pid), socket: socket.into() })
     }
 
+    /// Returns a function that ends the partner's [`Lifeline::wait_for_sentinel`].
+    pub(super) fn notifier(&self) -> io::Result<impl FnOnce() + Send + use<>> {
+        let socket = self.socket.try_clone()?;
+        // The write fails only if the partner has died.
+        Ok(move || drop((&socket).write_all(&[0])))
+    }
+
     pub(super) fn pid(&self) -> u32 {
         self.process.pid
     }
@@ -171,7 +181,8 @@ impl Lifeline {
     ) -> io::Result<Self> {
         let mut partner = keeper.map_or_else(|| Partner::start(&mut command(), &kit), Ok)?;
         let (keeper, kit) = (Arc::new(Mutex::new(Some(partner.process.clone()))), Arc::new(kit));
-        let kept = Self { keeper: Arc::clone(&keeper), kit: Arc::clone(&kit) };
+        let first = partner.socket.try_clone()?;
+        let kept = Self { keeper: Arc::clone(&keeper), kit: Arc::clone(&kit), first };
         thread::Builder::new().name("keeper".to_owned()).spawn(move || {
             loop {
                 partner.wait_for_death();
@@ -187,6 +198,12 @@ impl Lifeline {
             }
         })?;
         Ok(kept)
+    }
+
+    /// Waits until sync(2) reaches the mount, or the keeper has found that it cannot.
+    pub(super) fn wait_for_sentinel(&self) -> io::Result<()> {
+        let mut told = [PollFd::new(&self.first, PollFlags::IN)];
+        Ok(rustix::io::retry_on_intr(|| poll(&mut told, Some(&SENTINEL_TIMEOUT))).map(drop)?)
     }
 
     pub(super) fn connection(&self) -> &Connection {

@@ -68,8 +68,11 @@ impl Serving<'_> {
     ) -> anyhow::Result<Ending> {
         // From here on, a signal must not kill the process, because it may have unsaved writes.
         let (asked_to_give_way, mut asked_to_end) = (successor::asks()?, Box::pin(asked_to_end()));
+        let continues = matches!(self.request.launch, Launch::Restart | Launch::Successor);
         let (mounted, origin) = match self.mount(keeper) {
-            Err(error) if self.fs.has_inherited() => return Ok(Ending::HandedOver(Err(error))),
+            Err(error) if continues && self.fs.has_inherited() => {
+                return Ok(Ending::HandedOver(Err(error)));
+            }
             mounted => mounted?,
         };
         *reporter = FlushReporter::listen(mounted.device(), self.fs, lender.clone());
@@ -162,6 +165,7 @@ impl Serving<'_> {
                 mounted.device(),
                 Descriptors::new(fs, mounted.descriptors()?, Weak::new())?,
             )?;
+            self.kept.get().map_or(Ok(()), Lifeline::wait_for_sentinel)?;
         }
         log::info!("{} is mounted", at.display());
         let has_run_file = match request.daemon.write_run_file(at.display()) {

@@ -35,6 +35,7 @@ pub mod new_monitor;
 pub mod new_server;
 mod notify;
 pub mod old_cluster;
+pub mod parked;
 mod pool;
 mod ports;
 pub mod prepare;

@@ -11,6 +11,14 @@ use okapifs_text::print;
 /// Removes all files of an encrypted volume if its key is missing. Returns false, and changes
 /// nothing, if the monitors have the key.
 pub async fn empty(cluster: &Cluster, volume: VolumeId) -> anyhow::Result<bool> {
+    let fs = connect(cluster).await?;
+    let emptied = purge_if_locked(&fs, volume).await;
+    fs.shutdown().await.into_iter().for_each(print::note);
+    emptied.context("not all files were removed; see `okapifs status`, and run the command again")
+}
+
+/// Connects a client without a mount.
+pub(crate) async fn connect(cluster: &Cluster) -> anyhow::Result<std::sync::Arc<Fs>> {
     let run_dir = find::default_run_dir();
     make_dir(&run_dir, 0o755)?;
     let config = client::Config {
@@ -25,10 +33,7 @@ pub async fn empty(cluster: &Cluster, volume: VolumeId) -> anyhow::Result<bool> 
         no_atime: true,
         sync_on_close: false,
     };
-    let fs = Fs::connect(config).await?;
-    let emptied = purge_if_locked(&fs, volume).await;
-    fs.shutdown().await.into_iter().for_each(print::note);
-    emptied.context("not all files were removed; see `okapifs status`, and run the command again")
+    Ok(Fs::connect(config).await?)
 }
 
 async fn purge_if_locked(fs: &Fs, volume: VolumeId) -> Result<bool, Errno> {

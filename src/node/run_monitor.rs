@@ -62,9 +62,10 @@ pub fn config(dir: &Path, file: &MonitorFile, daemon: &Daemon) -> anyhow::Result
             MonitorFile::NAME
         );
     }
-    let dir = dir.to_owned();
+    let (dir, (_, device)) = (dir.to_owned(), super::run_server::disk_of(dir));
     Ok(Config {
         dir: dir.clone(),
+        device,
         listen: file.listen.clone(),
         id: file.id.map(MonitorId),
         monitors: file.monitors.clone(),

@@ -83,10 +83,15 @@ async fn until_gone(dir: &Path) {
     }
 }
 
-fn describe(dir: &Path, node: Option<&NodeDir>) -> Description {
+/// Returns the mountpoint and the device of a member's directory, or empty ones.
+pub(crate) fn disk_of(dir: &Path) -> (std::path::PathBuf, String) {
     let disk = fuse::disk_of(dir)
         .inspect_err(|error| log::warn!("the disk of {} is unknown: {error}", dir.display()));
-    let (mountpoint, device) = disk.ok().flatten().unwrap_or_default();
+    disk.ok().flatten().unwrap_or_default()
+}
+
+fn describe(dir: &Path, node: Option<&NodeDir>) -> Description {
+    let (mountpoint, device) = disk_of(dir);
     let client = node.and_then(|node| find::credentials(&node.client()).ok());
     let client = client.map(|client| client.identity().name.clone());
     Description { mountpoint: mountpoint.display().to_string(), device, client, following: None }

@@ -4,6 +4,9 @@
 //! quickest nodes would take the quorum away from the slowest one. So each node first unmounts, and
 //! then waits for the others that are shutting down to do the same. A node that waits has already
 //! told its agent that it has unmounted, so two nodes never wait for each other.
+//!
+//! NUT, the usual UPS software, stops its primary machine 5 to 20 s after the others. So a node that
+//! finds another one stopping or down also waits a while for the running ones to begin.
 
 use std::time::Duration;
 
@@ -24,7 +27,9 @@ use okapifs_tools::admin::agent_link::AgentLink;
 const WAIT_MAX: Duration = Duration::from_secs(90);
 /// Another machine may begin its shutdown this much later, and is still waited for.
 const START_SKEW: Duration = Duration::from_secs(1);
-/// Another agent that does not answer within this time counts as not unmounting.
+/// The same, if a third machine is stopping or down.
+const UPS_SKEW: Duration = Duration::from_secs(30);
+/// Another agent that does not answer within this time counts as down.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The wait continues for this long after the last "yes", so that one late answer does not end it.
 const LINGER: Duration = Duration::from_secs(2);
@@ -56,44 +61,66 @@ async fn wait_for_peers(dir: &NodeDir) -> anyhow::Result<()> {
     }
     let credentials = find::credentials(&dir.client())?;
     wait_until_none(began, async || {
-        let answers = join_all(peers.iter().map(|peer| is_unmounting(peer, &credentials))).await;
-        peers.iter().zip(answers).filter(|(_, yes)| *yes).map(|(peer, _)| peer.clone()).collect()
+        let states = join_all(peers.iter().map(|peer| state_of(peer, &credentials))).await;
+        peers.iter().cloned().zip(states).collect()
     })
     .await
 }
 
-async fn is_unmounting(address: &str, credentials: &Credentials) -> bool {
-    let asking = async { AgentLink::open(address, credentials).await?.is_unmounting().await };
-    match timeout(ANSWER_TIMEOUT, asking).await {
-        Ok(Ok(answer)) => answer,
-        failed => {
-            log::debug!("the agent at {address} has not answered: {failed:?}");
-            false
-        }
-    }
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Peer {
+    Running,
+    Unmounting,
+    /// It has unmounted, or does not answer.
+    Finished,
 }
 
-/// Polls `unmounting`, which returns the addresses of the agents that say yes.
+async fn state_of(address: &str, credentials: &Credentials) -> Peer {
+    let asking = async {
+        let agent = AgentLink::open(address, credentials).await?;
+        anyhow::Ok(match agent.is_unmounting().await? {
+            true => Peer::Unmounting,
+            false if agent.has_unmounted().await.is_ok_and(|has| has) => Peer::Finished,
+            false => Peer::Running,
+        })
+    };
+    let answer = timeout(ANSWER_TIMEOUT, asking).await.map_err(anyhow::Error::from).flatten();
+    answer.unwrap_or_else(|error| {
+        log::debug!("the agent at {address} has not answered: {error:#}");
+        Peer::Finished
+    })
+}
+
+/// Polls `peers`, which returns the address and the state of each other agent.
 async fn wait_until_none(
     began: Instant,
-    unmounting: impl AsyncFn() -> Vec<String>,
+    peers: impl AsyncFn() -> Vec<(String, Peer)>,
 ) -> anyhow::Result<()> {
     let (mut end, mut announced) = (began + START_SKEW, String::new());
     loop {
-        let awaited = unmounting().await.join(", ");
-        if !awaited.is_empty() {
+        let peers = peers().await;
+        let those = |state: Peer| {
+            Vec::from_iter(peers.iter().filter(|it| it.1 == state).map(|it| it.0.as_str()))
+        };
+        let (unmounting, running) = (those(Peer::Unmounting).join(", "), those(Peer::Running));
+        let awaited = if !unmounting.is_empty() {
             ensure!(
                 began.elapsed() < WAIT_MAX,
-                "{awaited} did not unmount within {} s; next time, stop the services there first",
+                "{unmounting} did not unmount within {} s; next time, stop the services there first",
                 WAIT_MAX.as_secs()
             );
             end = (Instant::now() + LINGER).min(began + WAIT_MAX);
-            if awaited != announced {
-                print::note(format_args!("waiting for {awaited} to unmount …"));
-                announced = awaited;
-            }
+            Some(format!("{unmounting} to unmount"))
+        } else if (1..peers.len()).contains(&running.len()) && began.elapsed() < UPS_SKEW {
+            Some(format!("{} to shut down too", running.join(", ")))
         } else if Instant::now() >= end {
             return Ok(());
+        } else {
+            None
+        };
+        if let Some(awaited) = awaited.filter(|awaited| *awaited != announced) {
+            print::note(format_args!("waiting for {awaited} …"));
+            announced = awaited;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -113,7 +140,12 @@ mod tests {
             if answer.is_none() {
                 sleep(ANSWER_TIMEOUT).await;
             }
-            Vec::from_iter((answer == Some(true)).then(|| "peer".to_owned()))
+            let state = match answer {
+                Some(true) => Peer::Unmounting,
+                Some(false) => Peer::Running,
+                None => Peer::Finished,
+            };
+            vec![("peer".to_owned(), state)]
         };
         wait_until_none(began, unmounting).await.map(|()| now()).map_err(|_| now())
     }
@@ -128,6 +160,23 @@ mod tests {
     async fn a_peer_is_waited_for_even_if_it_begins_late_or_misses_an_answer() {
         assert_eq!(wait(|now| Some((900..=15_000).contains(&now))).await, Ok(17_000));
         assert_eq!(wait(|now| (now != 5_000).then_some(now <= 15_000)).await, Ok(17_000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn running_peers_get_time_to_begin_once_another_one_has_stopped() {
+        for (begins, expected) in [(20, 25), (100, 30)] {
+            let began = Instant::now();
+            let peers = async || {
+                let primary = match began.elapsed().as_secs() {
+                    now if now < begins => Peer::Running,
+                    now if now < begins + 3 => Peer::Unmounting,
+                    _ => Peer::Finished,
+                };
+                vec![("primary".to_owned(), primary), ("other".to_owned(), Peer::Finished)]
+            };
+            wait_until_none(began, peers).await.unwrap();
+            assert_eq!(began.elapsed().as_millis().div_ceil(1000), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -223,8 +223,8 @@ impl<'a> Claim<'a> {
 
 /// A holder's mount. Only its process owns the client, whose destructors must run there.
 pub(super) struct Mounted {
-    process: Arc<Process>,
-    fs: Weak<Fs>,
+    pub(super) process: Arc<Process>,
+    pub(super) fs: Weak<Fs>,
 }
 
 impl Mounted {

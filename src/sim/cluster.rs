@@ -3,9 +3,10 @@
 //! Configuration files, keys and lock files are real, in the working directory. Each monitor's
 //! machine also runs a janitor. Like an agent, a [`Host`] restarts a process that exits.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -36,9 +37,11 @@ use okapifs_monitor::namespace::query;
 use okapifs_monitor::raft::offline;
 use okapifs_monitor::store::{Read, Store};
 use okapifs_node::{create, run_monitor, run_server};
+use okapifs_protocol::crypto::volume::MasterKey;
 use okapifs_protocol::types::{Ino, SessionId, StripeId, StripeRecord, Width};
 use okapifs_protocol::wire::admin::{Request, Response};
-use okapifs_runtime::random::Random;
+use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::sim::disk::SimDisk;
 use okapifs_runtime::sim::marks::{LEADS, NAME_LOST};
 use okapifs_runtime::sim::process::{Machine, Process};
 use okapifs_runtime::sim::{DiskErrors, world};
@@ -85,6 +88,8 @@ pub(super) struct Cluster {
     pub(super) hosts: Vec<Arc<Host>>,
     /// When the latest fault began.
     pub(super) last_fault: Mutex<Option<tokio::time::Instant>>,
+    /// Opens the data that mounts have parked.
+    pub(super) master_key: Mutex<Option<MasterKey>>,
 }
 
 /// A machine, and the processes that it should run.
@@ -262,6 +267,7 @@ impl Cluster {
             dir,
             hosts,
             last_fault: Mutex::default(),
+            master_key: Mutex::default(),
         };
         checks::wait_until_healthy(&cluster).await;
         if shape.is_encrypted {
@@ -296,6 +302,7 @@ impl Cluster {
     /// Allows encrypted volumes.
     pub(super) async fn save_master_key(&self) -> anyhow::Result<()> {
         let key = payload!(self.admin.ask(&Request::MasterKey).await?, Response::MasterKey)?;
+        *self.master_key.lock() = Some(MasterKey(key.clone()));
         self.admin.have_done(&Request::KeyIsSaved(key)).await
     }
 
@@ -396,6 +403,12 @@ impl HostState {
     }
 }
 
+/// See [`Host::copy_disks`].
+pub(super) struct DiskCopy {
+    store: Arc<SimStore>,
+    disks: BTreeMap<PathBuf, SimDisk>,
+}
+
 impl Host {
     /// Makes a machine that is switched off until [`Self::end_outage`].
     pub(super) fn new(name: &str, number: u32, dir: &NodeDir) -> Arc<Self> {
@@ -454,6 +467,20 @@ impl Host {
         }
     }
 
+    /// Copies a monitor's disks, as a snapshot of its virtual machine would.
+    pub(super) fn copy_disks(&self) -> DiskCopy {
+        let store = self.state.lock().store.after_crash(&SystemRandom).expect("it opens");
+        let mut disks = self.machine.hardware.lock().disks.clone();
+        disks.values_mut().for_each(|disk| *disk = disk.copy());
+        DiskCopy { store: store.into(), disks }
+    }
+
+    /// Returns a switched-off monitor to an earlier copy.
+    pub(super) fn roll_back(&self, copy: DiskCopy) {
+        self.state.lock().store = copy.store;
+        self.machine.hardware.lock().disks = copy.disks;
+    }
+
     fn start(self: &Arc<Self>) {
         self.machine.hardware.lock().disks.values().for_each(|disk| disk.outlive());
         match self.machine.name.split_once('-') {
@@ -480,7 +507,7 @@ impl Host {
         Process::new(&self.machine).spawn(async move {
             let ended = running.await.expect("a panic ends the run");
             if let Err(error) = &ended
-                && let Some(RunError::Retired { .. }) = error.downcast_ref()
+                && let Some(RunError::Retired { .. } | RunError::Outdated) = error.downcast_ref()
             {
                 return host.begin_outage();
             }

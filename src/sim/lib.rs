@@ -42,6 +42,7 @@ mod run;
 mod scenarios;
 mod search;
 mod setup;
+mod shutdowns;
 mod space;
 mod store;
 mod tiers;

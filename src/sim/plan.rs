@@ -62,6 +62,9 @@ pub(super) struct Plan {
     /// Whether the mounts' machines also compete for an exclusive claim.
     #[serde(default)]
     pub(super) has_claim: bool,
+    /// Whether the mounts' machines also run mounts that end with unsaved changes.
+    #[serde(default)]
+    pub(super) has_shutdowns: bool,
     /// These servers are full for a while after the programs, whose writes could otherwise fail.
     pub(super) full_at_the_end: Vec<String>,
 }
@@ -192,6 +195,7 @@ impl Plan {
             small_disks: None,
             observer,
             has_claim: may_stall && random.below(3) == 0,
+            has_shutdowns: may_stall && shape.held_level.is_none() && random.below(2) == 0,
             full_at_the_end,
         }
     }
@@ -220,6 +224,7 @@ impl Plan {
             small_disks: Some(SmallDisks::new(random, shape)),
             observer: None,
             has_claim: false,
+            has_shutdowns: false,
             full_at_the_end: Vec::new(),
         }
     }
@@ -241,6 +246,7 @@ impl Plan {
             small_disks: None,
             observer: None,
             has_claim: false,
+            has_shutdowns: false,
             full_at_the_end: Vec::new(),
         }
     }
@@ -708,6 +714,9 @@ impl fmt::Display for Plan {
         }
         if self.shape.avoids_conflicts {
             writeln!(f, "  the programs avoid conflicts between mounts")?;
+        }
+        if self.has_shutdowns {
+            writeln!(f, "  further mounts park their journals, and later ones replay them")?;
         }
         if self.has_claim {
             writeln!(f, "  the mounts' machines compete for a claim")?;

@@ -14,6 +14,7 @@ use super::faults::Kind;
 use super::history::History;
 use super::plan::{FAULTS_MS, Plan, Timed};
 use super::programs::{Program, Spec};
+use super::shutdowns::Shutdowns;
 use super::{administrator, observer, setup, space, tiers};
 use okapifs_protocol::types::{Ino, scale};
 use okapifs_runtime::sim::run::{enter, simulate_as};
@@ -37,6 +38,8 @@ pub(super) fn run(plan: Plan) -> ! {
         let cluster = &start(plan.shape).await;
         cluster.watch_durability();
         let claim = OptionFuture::from(plan.has_claim.then(|| Claim::prepare(cluster))).await;
+        let shutdowns =
+            OptionFuture::from(plan.has_shutdowns.then(|| Shutdowns::prepare(cluster))).await;
         let home = without_faults(setup::apply(cluster, &plan.mounts).await);
         let faults = join_all(plan.faults.iter().map(|fault| inject(cluster, fault)));
         let (bound, least) =
@@ -47,6 +50,12 @@ pub(super) fn run(plan: Plan) -> ! {
             let shortages =
                 OptionFuture::from(plan.small_disks.as_ref().map(|it| Box::pin(it.run(cluster))));
             let faults = join4(faults, lasting, shortages, sleep(least));
+            let faults = async {
+                match &shutdowns {
+                    Some(shutdowns) => Box::pin(shutdowns.during(faults)).await,
+                    None => faults.await,
+                }
+            };
             match &claim {
                 Some(claim) => claim.contest_during(faults).await,
                 None => faults.await,
@@ -60,6 +69,7 @@ pub(super) fn run(plan: Plan) -> ! {
         };
         let (programs, ()) = work(cluster, home, &plan.programs, bound, script).await;
         checks::check_loss_reports(cluster).await;
+        OptionFuture::from(shutdowns.as_ref().map(|it| Box::pin(it.check()))).await;
         checks::check_secrets(cluster);
         administrator::allow_deleting(cluster).await;
         tiers::check_at_rest(cluster).await;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success};
 use crate::common::daemons::{Mount, keepers_in, need_resend};
 use crate::common::mounts::{finish, read_line, shell, spawn};
+use crate::common::parked;
 use crate::common::runner::{only_if_long, tests};
 use crate::common::{wait_for, wait_until};
 use crate::upgrade::ends;
@@ -160,7 +161,9 @@ impl Writer {
     }
 
     fn is_parked(&self, cluster: &Cluster) -> bool {
-        Self::has_its_data(&cluster.scratch().join(format!("parked/inode-{}-0", self.ino)))
+        let copies =
+            parked::copies(&cluster.scratch().join("parked"), self.ino.parse().expect("a number"));
+        copies == [b"y\n".repeat(Self::BYTES / 2)]
     }
 
     /// Syncs the file, and returns the error message, which is empty on success.

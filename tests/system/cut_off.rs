@@ -5,13 +5,14 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::text;
 use crate::common::hosts::{CLIENT, Hosts};
 use crate::common::mounts::{finish, read_line, spawn};
+use crate::common::parked;
 use crate::common::runner::{long, only_if_long, tests};
 use crate::common::wait_for;
 use crate::common::workloads::Workloads;
@@ -23,6 +24,7 @@ tests![
     data_is_not_replayed_under_a_lost_lock: Waits,
     a_released_lock_still_protects_unsaved_data: Waits,
     a_job_is_claimed_by_one_machine_only: Waits,
+    a_process_group_that_lost_its_lock_file_is_stopped: Waits,
     originals_stay_when_their_copies_are_lost: Waits,
     data_that_the_quota_refuses_is_parked: Waits,
 ];
@@ -56,7 +58,7 @@ fn errno<T>(outcome: io::Result<T>) -> Option<i32> {
 }
 
 fn parked(hosts: &Hosts, ino: u64) -> String {
-    read(&hosts.parked().join(format!("inode-{ino}-0")))
+    String::from_utf8(parked::copies(&hosts.parked(), ino).concat()).expect("it is text")
 }
 
 fn ino(file: &File) -> u64 {
@@ -276,6 +278,24 @@ fn a_job_is_claimed_by_one_machine_only() {
     assert_eq!(read(&job), "", "a reader does not use up the error");
     assert_eq!(errno(File::open(job).and_then(|job| job.sync_all())), Some(libc::EIO));
     assert!(!there.join(&name).join("result").exists(), "it has followed a lost claim");
+}
+
+fn a_process_group_that_lost_its_lock_file_is_stopped() {
+    let (hosts, here, there) = start();
+    let work = "while read dir; do (set -C; : > $dir/lock); echo locked; done; { echo late > result; } 2>&1; true";
+    let job = Mutex::new(spawn(&here, &format!("exec setsid -w sh -c '{work}'")));
+    let lock = |dir: &Path| {
+        let job = &mut *job.lock().expect("no thread has panicked");
+        writeln!(job.stdin.as_mut().expect("piped"), "{}", dir.display()).expect("written");
+        assert_eq!(read_line(job).trim(), "locked");
+    };
+    let dir = change_while_cut_off(&hosts, |_| {}, lock);
+    File::create_new(there.join(dir).join("lock")).expect("the other machine gets the lock");
+    hosts.net.heal();
+    wait_for("other programs may write", HANGS, || File::create(here.join("probe")).ok());
+    let said = finish(job.into_inner().expect("no thread has panicked"));
+    assert!(said.contains("Input/output error"), "{said}");
+    assert!(!there.join("result").exists());
 }
 
 fn originals_stay_when_their_copies_are_lost() {

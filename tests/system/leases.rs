@@ -21,6 +21,7 @@ use rustix::fs::{
 use crate::common::cluster::{Cluster, is_stopped, send};
 use crate::common::files::{Random, copy, make_tree};
 use crate::common::mounts::{count, messages, shell, two_mounts, xattr};
+use crate::common::parked;
 use crate::common::runner::{long, skip, tests};
 use crate::common::stopped_thread::StoppedThread;
 use crate::common::{wait_for, wait_until};
@@ -822,9 +823,7 @@ fn a_mount_that_was_stopped_overwrites_nothing() {
         assert_eq!(read("untouched"), "stopped");
     }
     let ino = overtaken.metadata().expect("there").ino();
-    let kept = format!("inode-{ino}-0");
-    assert!(cluster.mount_log().contains(&kept), "the log says where it is kept");
-    let kept = fs::read(cluster.root().join("run/parked").join(kept)).expect("it is kept");
-    assert_eq!(kept, b"stopped");
+    assert!(cluster.mount_log().contains(&format!("parked/file-{ino}-")), "the log names it");
+    assert_eq!(parked::copies(&cluster.root().join("run/parked"), ino), [b"stopped"]);
     cluster.assert_clean();
 }

@@ -61,6 +61,7 @@ mod removal;
 mod rescue;
 mod restore;
 mod retention;
+mod saved;
 mod scans;
 mod seeded;
 mod sharing;
@@ -105,6 +106,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("snapshots", snapshots::TESTS),
     ("fast_servers", fast_servers::TESTS),
     ("cut_off", cut_off::TESTS),
+    ("saved", saved::TESTS),
     ("emptied", emptied::TESTS),
     ("programs", programs::TESTS),
     ("cluster", cluster::TESTS),

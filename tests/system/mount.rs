@@ -545,7 +545,7 @@ fn is_mounted(at: &Path) -> bool {
     table.contains(&format!(" {} ", at.display()))
 }
 
-/// What the cluster did not take is kept beside the run files.
+/// What the cluster did not take is parked, and saved by the next mount.
 fn unmounting_finishes_while_the_cluster_is_unreachable() {
     let mut cluster = Cluster::new(3, 2, 1);
     let other = cluster.add_mount();
@@ -562,15 +562,17 @@ fn unmounting_finishes_while_the_cluster_is_unreachable() {
     assert!(output.status.success() && !is_mounted(&cluster.mnt()), "{said}");
     assert!(took < Duration::from_secs(30), "{took:?}");
     assert!(said.contains("the cluster cannot be reached"), "{said}");
-    let parked = fs::read_dir(cluster.root().join("run/parked")).expect("it is kept").flatten();
-    let kept: Vec<Vec<u8>> = parked.map(|entry| fs::read(entry.path()).expect("read")).collect();
-    assert!(kept.iter().any(|bytes| bytes.ends_with(b" and after")), "{said}");
+    assert!(said.contains("the next mount here saves them"), "{said}");
 
     // umount(8) asks for the attributes of the mountpoint before it calls anybody.
     let since = Instant::now();
     success(Command::new("timeout").args(["-k", "1", "25", "umount"]).arg(&other));
     assert!(!is_mounted(&other) && since.elapsed() < Duration::from_secs(25));
     cluster.up();
+    wait_for("the mount is back", Duration::from_secs(30), || {
+        is_mounted(&cluster.mnt()).then_some(())
+    });
+    assert_eq!(fs::read(cluster.mnt().join("file")).expect("read"), b"before and after");
 }
 
 /// The old mount's keeper must not access the new mount, because that would make `umount` fail.

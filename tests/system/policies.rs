@@ -13,6 +13,7 @@ use crate::cli::new_token;
 use crate::common::cluster::{Cluster, OKAPIFS, success, text};
 use crate::common::daemons::Mount;
 use crate::common::mounts::shell;
+use crate::common::parked;
 use crate::common::runner::tests;
 use crate::common::tools::need;
 use crate::common::wait_for;
@@ -75,9 +76,7 @@ fn a_revoked_mount_parks_its_data_and_fails_syncs() {
     });
     dir.sync_data().expect_err("the data is not durable");
     file.sync_all().expect_err("the data is not durable");
-    let parked = cluster.scratch().join(format!("parked/inode-{ino}-0"));
-    assert_eq!(fs::read(&parked).expect("parked"), b"unsaved");
-    assert!(!parked.with_file_name(format!("inode-{ino}-1")).exists(), "it was parked twice");
+    assert_eq!(parked::copies(&cluster.scratch().join("parked"), ino), [b"unsaved"]);
 
     for path in [&guest, &guest.join("done")] {
         let synced = cluster.okapifs(&["sync", &path.to_string_lossy()]);

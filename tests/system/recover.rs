@@ -82,7 +82,6 @@ impl Contents {
             assert_same(&self.tree, &mnt.join(place));
         }
         assert!(mnt.join(MARKER).exists() && !mnt.join("removed").exists());
-        wait_until_writable(node);
         let too_much = write_synced(&mnt.join("limited/file"), &vec![1; 2 << 20]);
         assert_eq!(too_much.expect_err("the quota holds").kind(), ErrorKind::QuotaExceeded);
         write_synced(&mnt.join("secret/new"), &Random::new(1).bytes(1 << 20)).expect("written");
@@ -105,14 +104,6 @@ fn assert_back_to_normal(node: &Path, mnt: &Path) {
     let mirror = node.with_file_name("mirror");
     okapifs(&["mirror", &mnt.to_string_lossy()], &mirror);
     assert_eq!(fs::read(mirror.join("afterwards/file")).expect("read"), b"text");
-}
-
-/// A server counts as up one heartbeat before it reports that it follows the recovery.
-pub(crate) fn wait_until_writable(node: &Path) {
-    wait_until("the cluster takes writes", SLOW, || match status_of(node) {
-        Some(status) if !status["reasons"].to_string().contains("is read-only") => Ok(()),
-        status => Err(status.unwrap_or_default()),
-    });
 }
 
 pub(crate) fn wait_until_ok(node: &Path) {

@@ -19,7 +19,6 @@ use crate::common::mounts::{finish, read_line, shell, spawn};
 use crate::common::runner::{assert_may_skip, tests};
 use crate::common::tools::is_installed;
 use crate::common::wait_until;
-use crate::recover::wait_until_writable;
 
 use crate::common::releases::{LEVEL, wait_for_level};
 use crate::common::stays;
@@ -176,7 +175,6 @@ fn open_and_recover(name: &str, volumes: &[&str], check: fn(&Cluster)) {
     cluster.have_done(&["key", "load", &cluster.root().join("master.key").to_string_lossy()]);
     assert_whole(&cluster, name, volumes, "recovered");
     check(&cluster);
-    wait_until_writable(&cluster.root());
     fs::write(cluster.mnt().join("hidden/new"), "new").expect("written");
     cluster.sync();
     cluster.assert_clean();

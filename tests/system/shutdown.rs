@@ -53,9 +53,18 @@ fn fstab_mounts_are_ordered_between_the_vpn_and_their_users() {
     let fstab = dir.path().join("fstab");
     let lines = "a:/ /remote okapifs _netdev,nofail 0 0\na:/ /local okapifs defaults 0 0\n\
         a:/ /late okapifs _netdev,nofail,x-systemd.after=libvirtd.service 0 0\n";
-    fs::write(&fstab, lines).expect("written");
+    std::os::unix::fs::symlink("/var/mnt", dir.path().join("mnt")).expect("linked");
+    let linked = format!("a:/ {}/mnt/caf\u{e9} okapifs _netdev 0 0\n", dir.path().display());
+    fs::write(&fstab, format!("{lines}{linked}")).expect("written");
     let generator = concat!(env!("CARGO_MANIFEST_DIR"), "/mount-helpers/okapifs-generator");
-    success(Command::new("sh").arg(generator).arg(dir.path()).env("LIBMOUNT_FSTAB", fstab));
+    success(
+        Command::new("sh")
+            .arg(generator)
+            .arg(dir.path())
+            .env("LIBMOUNT_FSTAB", fstab)
+            .env("LANG", "C"),
+    );
+    assert!(dir.path().join(r"var-mnt-caf\xc3\xa9.mount.d").exists(), "systemd resolves links");
     let order = fs::read_to_string(dir.path().join("remote.mount.d/okapifs.conf")).expect("there");
     assert!(order.contains("After=okapifs-agent.service tailscaled.service\n"), "{order}");
     assert!(order.contains("Before=remote-fs.target\n"), "{order}");

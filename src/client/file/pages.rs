@@ -104,14 +104,13 @@ impl Pages {
             patches: BTreeMap::new(),
             private: BTreeMap::new(),
         });
-        journal.update(|rows| match rows.get(ino) {
-            None => rows.put(ino, &pages.provenance),
-            Some(provenance) => {
-                pages.provenance = provenance;
-                pages.recent = rows.group(ino.0).collect();
-                pages.patches = rows.group(ino.0).collect();
-                pages.private = rows.group(ino.0).collect();
-            }
+        journal.update(|rows| {
+            rows.note_unsaved();
+            let Some(provenance) = rows.get(ino) else { return rows.put(ino, &pages.provenance) };
+            pages.provenance = provenance;
+            pages.recent = rows.group(ino.0).collect();
+            pages.patches = rows.group(ino.0).collect();
+            pages.private = rows.group(ino.0).collect();
         });
         pages
     }

@@ -12,10 +12,11 @@ use crate::deferred_ops::delegations::DeferredOps;
 use crate::file::grant::Grant;
 use crate::file::{File, FileState};
 use crate::files::{OpenFile, Reading};
+use crate::locks::creators::Creators;
 use crate::losses::Call;
 use crate::losses::file::{FileCall, Seen};
 use crate::session::unpack;
-use okapifs_protocol::types::{Attr, Errno, Ino};
+use okapifs_protocol::types::{Attr, Errno, Ino, VolumeId};
 use okapifs_protocol::wire::queries::{Answer, Query};
 
 impl Fs {
@@ -49,12 +50,30 @@ impl Fs {
             self.release(handle).await;
             return Err(errno);
         }
+        if open.write {
+            let volume = self.session.cached_attr(ino).map(|attr| attr.volume);
+            self.prepare_parking(handle, volume.unwrap_or_else(|| file.state().volume())).await?;
+        }
         if open.write
             && let Some(database) = self.locks.wal.database_of(ino)
         {
             self.admit_writer(handle, database).await?;
         }
         Ok(handle)
+    }
+
+    /// Closes a new handle for writing unless its data could be parked, which needs the key of an
+    /// encrypted volume.
+    pub(super) async fn prepare_parking(
+        &self,
+        handle: Handle,
+        volume: VolumeId,
+    ) -> Result<(), Errno> {
+        let prepared = self.session.prepare_parking(volume).await;
+        if prepared.is_err() {
+            self.release(handle).await;
+        }
+        prepared
     }
 
     /// Waits until a [`read`](Self::read) of this range may fill the page cache. It may not while
@@ -167,6 +186,7 @@ impl Fs {
         if durable && !open.file.state().gone {
             self.flusher.flush(&open.file).await;
             self.save_deferred_of(open.file.ino).await;
+            self.session.await_copy().await?;
         } else if open.file.change().take_rewritten() {
             // Many programs save a file by truncating and rewriting it. The old content is already
             // gone, so flush now to keep a crash from leaving the file empty.
@@ -233,9 +253,10 @@ impl Fs {
             // cached, no mount holds the grant.
             asked = self.session.query_cached(Query::Attr { ino: open.file.ino }).await.map(drop);
         }
+        let copied = self.session.await_copy().await;
         // A local loss takes precedence over an error from the query.
         self.report_synced(handle, &open)?;
-        asked
+        asked.and(copied)
     }
 
     /// Waits until the monitors have an inode and all deferred operations on it.
@@ -248,6 +269,27 @@ impl Fs {
         let mut all = self.files.all_open();
         all.retain(|open| open.opener.get().is_some_and(|(thread, _)| is_wanted(*thread)));
         all.iter().map(|open| open.file.ino).collect()
+    }
+
+    /// Records that a file was just created with O_EXCL. `group` finds the caller's process group.
+    pub fn created_exclusively(&self, ino: Ino, group: impl FnOnce() -> Option<u32>) {
+        let ops = self.session.deferred.lock();
+        let span = (ops.last_of(ino) > 0).then(|| Creators::span(&ops));
+        drop(ops);
+        if let Some((span, group)) = span.and_then(|span| Some((span, group()?))) {
+            self.locks.creators.created(ino, group, span);
+        }
+    }
+
+    /// Returns each open handle of a file, with the thread that opened it if that is known.
+    pub fn openers(&self, ino: Ino) -> Vec<(Handle, Option<u32>)> {
+        let all = self.files.all_open().into_iter().filter(|open| open.file.ino == ino);
+        all.map(|open| (open.handle, open.opener.get().map(|(thread, _)| *thread))).collect()
+    }
+
+    /// Makes a handle fail from now on.
+    pub fn fail_handle(&self, handle: Handle) {
+        self.files.lose(handle);
     }
 
     /// Closes a handle.
@@ -318,6 +360,13 @@ impl Fs {
 
     /// Waits until everything that this mount has buffered is durable.
     pub async fn sync_all(&self) -> Result<(), Errno> {
+        let synced = self.commit_all().await.and(self.session.await_copy().await);
+        self.journal().note_if_saved();
+        synced
+    }
+
+    /// Waits until the cluster has everything that this mount has buffered.
+    pub async fn commit_all(&self) -> Result<(), Errno> {
         drop(self.session.requests.wait_for_turn().await);
         let failures = |file: &Arc<File>| file.state().losses.count();
         let files = self.files.all();
@@ -346,7 +395,7 @@ impl Fs {
         let synced = if self.started().view.fsyncs_only_names {
             drop(self.session.requests.wait_for_turn().await);
             let losses = self.session.losses().count();
-            self.save_all_deferred(losses).await
+            self.save_all_deferred(losses).await.and(self.session.await_copy().await)
         } else {
             self.sync_all().await
         };

@@ -13,7 +13,6 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -23,17 +22,13 @@ use tokio::time::timeout;
 
 use super::{Fs, Handle, Root, Started};
 use crate::config::View;
-use crate::deferred_ops::delegations::Unsaved;
 use crate::file::FileState;
-use crate::file::pages::Pages;
 use crate::journal::{Dump, Duty, Journal};
+use crate::session;
 use crate::session::contact::Contact;
-use crate::write::lost_found::LostFound;
-use crate::{reconnect, session};
 use okapifs_protocol::types::timing::KERNEL_TIMEOUT;
-use okapifs_protocol::types::{DataVersion, Errno, Ino};
+use okapifs_protocol::types::{Errno, Ino};
 use okapifs_runtime::system::lock::RunLock;
-use okapifs_runtime::system::panics;
 use okapifs_runtime::task;
 
 /// How long the kernel may cache a name. It starts its timeout only when the program's thread
@@ -42,8 +37,6 @@ pub(crate) const KERNEL_EXPIRY: Duration =
     KERNEL_TIMEOUT.saturating_add(Duration::from_millis(100));
 /// The delay after a freeze has failed because a background task had a change in flight.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
-
-const DIED: &str = "the mount's process has died";
 
 /// While this guard lives, the kernel has no names or attributes cached.
 pub struct Uncached<'a>(&'a Fs);
@@ -102,7 +95,7 @@ impl Fs {
         let fs = Arc::clone(self);
         // A separate task, because the saving of attributes must not be cancelled.
         let saving = task::spawn(async move {
-            let synced = fs.sync_all().await;
+            let synced = fs.commit_all().await;
             let mut files = fs.files.all();
             // An overlay can keep millions of clean files in the table, and each future is large.
             files.retain(|file| file.state().grant.has_dirty_attrs());
@@ -181,10 +174,12 @@ impl Fs {
         self.start_at(root, view, RunLock::inherit(&self.session.run_lock(), run_lock));
     }
 
-    fn restore(&self) {
+    pub(crate) fn restore(&self) {
+        self.flusher.spool.inherit();
         self.removed.inherit();
         self.locks.wal.inherit();
         self.locks.lmdb.inherit();
+        self.locks.creators.inherit();
         self.root_seen.attr.lock().inherit();
         self.root_seen.space.lock().inherit();
         self.reconnector.inherit();
@@ -230,28 +225,4 @@ fn is_saved(state: &FileState) -> bool {
         && state.users == 0
         && state.changing == 0
         && !state.grant.has_dirty_attrs()
-}
-
-/// Parks the unsaved data of a journal from which no process will continue.
-pub fn park(journal: &Journal, run_dir: &Path, mountpoint: &str) {
-    let lost_found = LostFound::new(run_dir, mountpoint);
-    let parked = panics::contain(|| {
-        for (ino, _, replay) in journal.unsaved_data().iter().filter(|file| !file.2.is_empty()) {
-            lost_found.keep_now(*ino, replay, DIED);
-        }
-        for ino in Pages::recorded(journal) {
-            let patches = Pages::open(ino, journal, DataVersion::default()).to_park(|_| true);
-            if !patches.is_empty() {
-                lost_found.keep_now(ino, &patches, DIED);
-            }
-        }
-        for (_, Unsaved { step, .. }) in journal.all() {
-            log::error!("{} may be lost", reconnect::described(&step));
-        }
-    });
-    match parked.ok_or_else(|| lost_found.keep_journal(journal)) {
-        Ok(()) => {}
-        Err(Ok(path)) => log::error!("the journal is damaged, and is kept in {}", path.display()),
-        Err(Err(error)) => log::error!("the journal is damaged, and cannot be kept: {error}"),
-    }
 }

@@ -46,7 +46,7 @@ use super::memory::MemoryBudget;
 use super::mutex::Mutex;
 use super::prefetch::scans::Ahead;
 use super::reconnect::Reconnector;
-use super::session::Session;
+use super::session::{Root, Session};
 use crate::net::counts::Counts;
 use crate::read::reader::Reader;
 use crate::write::flusher::Flusher;
@@ -57,8 +57,8 @@ use okapifs_runtime::system::lock::RunLock;
 
 pub use args::{Allocate, Caller, Handle, Listing, NewInode, OpenMode, Place, Seek, SetAttr};
 pub use attrs::Changed;
+pub use handover::Frozen;
 pub(super) use handover::KERNEL_EXPIRY;
-pub use handover::{Frozen, park};
 pub use locks::Lock;
 pub use prepare::{Preparation, Prepare};
 pub use requester::Requester;
@@ -99,13 +99,9 @@ struct RootSeen {
 #[derive(Clone, PartialEq, Debug, Encode, Decode)]
 struct Seen<T>(T);
 
-#[derive(Debug, Encode, Decode)]
-struct Root(Ino);
-
 tables! {
     RootAttr: () => Seen<Attr>,
     RootSpace: () => Seen<Space>,
-    Root: () => Root,
 }
 
 struct Started {
@@ -192,6 +188,7 @@ impl Fs {
     }
 
     fn start_at(&self, root: Ino, view: &View, run_lock: RunLock) {
+        self.session.is_dirsync.store(view.dirsync, std::sync::atomic::Ordering::Relaxed);
         let snapdir = match &view.snapdir {
             Snapdir::Usual => SNAPDIR.to_owned(),
             Snapdir::Named(name) => name.clone(),
@@ -220,6 +217,15 @@ impl Fs {
     /// Returns true if a change of names or attributes may return before the monitors have it.
     pub(super) fn may_defer(&self) -> bool {
         !self.is_dirsync() && !Requester::current().is_nfs_server && self.session.is_working()
+    }
+
+    /// Returns true if this mount can save the changes that an earlier one has parked.
+    pub(crate) fn may_replay_parked(&self) -> bool {
+        let View { snapshot, hold, .. } = &self.started().view;
+        self.must_be_writable().is_ok()
+            && snapshot.is_none()
+            && hold.is_none()
+            && self.can_hand_over()
     }
 
     fn must_be_writable(&self) -> Result<(), Errno> {

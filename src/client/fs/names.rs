@@ -98,6 +98,7 @@ impl Fs {
         };
         let created = self.session.change(Effect::Adds(&[(parent, name)]), attempt).await;
         let (attr, handle) = self.found_in(parent, created).await?;
+        self.prepare_parking(handle, attr.volume).await?;
         if let Some(database) = Database::of_journal((parent, name)) {
             // The file may have been created before an outage, and another mount may use it now.
             self.admit_writer(handle, database).await?;
@@ -120,6 +121,7 @@ impl Fs {
         let op = |ino| Op::TmpFile(TmpFile { parent: dir, ino, mode, umask, uid, gid, linkable });
         let attempt = |session| self.create_open(session, &op, open);
         let (attr, handle) = self.session.change(Effect::Adds(&[]), attempt).await?;
+        self.prepare_parking(handle, attr.volume).await?;
         // Dirty data need not be written after the close, unless the file has a name by then.
         self.file_of(handle)?.0.change().gone = true;
         Ok((attr, handle))

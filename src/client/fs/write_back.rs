@@ -288,7 +288,7 @@ impl Fs {
             }
         };
         let ranges = parked.ranges();
-        self.flusher.lost_found.keep(file.ino, parked, why).await;
+        self.flusher.keep(file, &parked, why).await;
         self.flusher.fail(file.ino, &mut file.change(), errno);
         self.session.leases.drop_later(file.ino, ranges);
         change_pages(file, |pages| done.iter().for_each(|(block, it)| pages.settle(*block, it)));

@@ -80,7 +80,8 @@ impl Fs {
         if sync || open.mode.sync {
             self.flusher.flush(file).await;
             self.save_deferred_of(file.ino).await;
-            self.report_synced(handle, &open)?;
+            let copied = self.session.await_copy().await;
+            self.report_synced(handle, &open).and(copied)?;
         }
         Ok(at)
     }

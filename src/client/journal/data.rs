@@ -23,7 +23,7 @@ use okapifs_runtime::knob;
 use okapifs_runtime::system::shared_table::Key;
 
 /// A row of data begins with the time of the write, in nanoseconds.
-type Born = [u8; 8];
+pub(super) type Born = [u8; 8];
 
 #[derive(Debug, Encode, Decode)]
 pub(super) struct DirtyFile {
@@ -38,7 +38,7 @@ pub(super) struct DirtyFile {
 /// The value of [`FileState::last_write`]. A replay compares it only with the times of deferred
 /// operations, so it is recorded only while there are some.
 #[derive(Debug, Encode, Decode)]
-struct LastWrite(Duration);
+pub(super) struct LastWrite(pub(super) Duration);
 
 tables! {
     DirtyFiles: Ino => DirtyFile,
@@ -180,7 +180,8 @@ impl Rows {
             attrs: state.lost_attrs(),
         };
         self.put(ino, &file);
-        if self.0.range(groups(Table::DeferredOps, 0..=u64::MAX)).next().is_some() {
+        self.note_unsaved();
+        if self.has_any(Table::DeferredOps) {
             self.put(ino, &LastWrite(state.last_write));
         }
     }

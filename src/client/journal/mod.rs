@@ -9,6 +9,7 @@
 //! | [`rows`] | typed access, and a map that records its own changes |
 //! | [`data`] | unsaved data and attributes |
 //! | [`mutations`] | slots, deferred operations, and the effect of each reply |
+//! | [`parked`] | the rows that outlive their mount on disk |
 //! | [`requests`] | receipts, and the admission of requests after a restart |
 //! | `audit` | the simulator's comparison of each table with the live state |
 //!
@@ -26,6 +27,7 @@
 
 pub(super) mod data;
 pub mod mutations;
+mod parked;
 pub mod requests;
 mod rows;
 
@@ -109,6 +111,9 @@ pub enum Table {
     PrivatePages,
     LmdbLockFiles,
     LmdbDataFiles,
+    LostCreators,
+    Parking,
+    ParkingKey,
 }
 
 /// The numbers beside the rows. The next release reads `Duty` and `Successor` during an upgrade.
@@ -122,6 +127,10 @@ enum Word {
     Successor,
     /// The highest number of a request that had arrived when a change was last lost.
     LatestRequestAtLoss,
+    /// Zero if the mount has nothing unsaved. The sentinel reads it while the daemon is stopped.
+    MayHaveUnsaved,
+    /// One if the keeper could not start a sentinel.
+    LacksSentinel,
 }
 
 /// The responsibility of the journal's process for the kernel connection.
@@ -293,10 +302,34 @@ impl Journal {
         self.store(Word::Deaths, 0);
     }
 
+    /// Returns true if the journal is all that a later mount needs, and is safe for it to load.
+    pub(crate) fn is_sound(&self) -> bool {
+        self.is_complete() && self.load(Word::Deaths) < DEATHS_MAX
+    }
+
+    /// Tells the sentinel if no change is unsaved, and no file can be changed through a mapping.
+    pub(crate) fn note_if_saved(&self) {
+        let tables = [Table::DirtyFiles, Table::DeferredOps, Table::Provenances];
+        self.read(|rows| {
+            let is_saved = self.is_complete() && !tables.into_iter().any(|it| rows.has_any(it));
+            self.store(Word::MayHaveUnsaved, (!is_saved).into());
+        });
+    }
+
+    /// Returns a number that rises with each change.
+    pub(crate) fn version(&self) -> u64 {
+        self.read(|rows| rows.0.version())
+    }
+
+    pub(crate) fn lacks_sentinel(&self) -> bool {
+        self.load(Word::LacksSentinel) != 0
+    }
+
     /// Returns unused memory to the kernel. Never returns.
     pub(super) async fn trim(self) {
         loop {
             tokio::time::sleep(TRIM_INTERVAL).await;
+            self.note_if_saved();
             if let Some(Err(error)) = self.shared().map(|shared| shared.rows.lock().0.trim()) {
                 log::debug!("the journal keeps its unused memory: {error}");
             }
@@ -318,6 +351,23 @@ impl Journal {
 
     fn store(&self, word: Word, value: u64) {
         self.word(word).inspect(|word| word.store(value, SeqCst));
+    }
+}
+
+/// The part of a journal that other processes may use while its owner runs.
+pub struct Signals(Memory);
+
+impl Signals {
+    pub fn of(descriptor: OwnedFd) -> io::Result<Self> {
+        Memory::map(descriptor.into()).map(Self)
+    }
+
+    pub fn may_have_unsaved(&self) -> bool {
+        self.0.word(Word::MayHaveUnsaved as usize).load(SeqCst) != 0
+    }
+
+    pub fn set_lacks_sentinel(&self, lacks: bool) {
+        self.0.word(Word::LacksSentinel as usize).store(lacks.into(), SeqCst);
     }
 }
 

@@ -73,6 +73,16 @@ impl InFlight {
         )
     }
 
+    /// Returns the mutation as a later mount needs it, unless it concerns only locks or reserves.
+    pub(super) fn for_later_mount(self) -> Option<Self> {
+        let is_moot = self.affects_no_rows()
+            || matches!(
+                self.op,
+                Op::Lock(_) | Op::HoldLocks { .. } | Op::Reserve(_) | Op::Overdraw(_)
+            );
+        (!is_moot).then_some(Self { request: None, ..self })
+    }
+
     /// Returns the mutation that settles this one after its process has died.
     pub(crate) fn settlement(&self) -> Mutation {
         let Taken { slot, seq, .. } = self.taken;
@@ -151,6 +161,7 @@ impl Journal {
     pub(crate) fn defer(&self, ops: &DeferredOps, step: Step, receipt: &Receipt) {
         self.update(|rows| {
             rows.put(ops.last(), ops.newest().expect("one was just deferred"));
+            rows.note_unsaved();
             rows.add_receipt(step, receipt);
         });
     }

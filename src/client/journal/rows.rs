@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::ops::{Deref, RangeInclusive};
+use std::sync::atomic::Ordering::Release;
 
 use bincode::{Decode, Encode};
 
-use super::{Journal, Table};
+use super::{Journal, Table, Word};
 use okapifs_protocol::types::Ino;
 use okapifs_protocol::wire::{decode_unbounded, encode_unbounded};
 use okapifs_runtime::system::shared_table::{Key, SharedTable};
@@ -78,6 +79,15 @@ impl Rows {
         self.0.range(groups(R::TABLE, number..=number)).map(|(key, row)| (key.2, decoded(row)))
     }
 
+    pub(super) fn has_any(&self, table: Table) -> bool {
+        self.0.range(groups(table, 0..=u64::MAX)).next().is_some()
+    }
+
+    /// Tells the sentinel that a change may be unsaved from now on.
+    pub(crate) fn note_unsaved(&self) {
+        self.0.memory().word(Word::MayHaveUnsaved as usize).store(1, Release);
+    }
+
     pub fn remove_groups(&mut self, table: Table, numbers: RangeInclusive<u64>) {
         let keys: Vec<Key> = self.0.range(groups(table, numbers)).map(|(key, _)| key).collect();
         keys.into_iter().for_each(|key| self.0.remove(key));
@@ -88,12 +98,12 @@ pub(super) fn groups(table: Table, numbers: RangeInclusive<u64>) -> RangeInclusi
     (table as u32, *numbers.start(), 0)..=(table as u32, *numbers.end(), u64::MAX)
 }
 
-fn stored<R: Row>(key: R::Key) -> Key {
+pub(super) fn stored<R: Row>(key: R::Key) -> Key {
     let (group, number) = key.to_numbers();
     (R::TABLE as u32, group, number)
 }
 
-fn decoded<R: Row>(row: &[u8]) -> R {
+pub(super) fn decoded<R: Row>(row: &[u8]) -> R {
     decode_unbounded(row).expect("a program with the same format has written the row")
 }
 

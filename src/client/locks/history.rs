@@ -50,8 +50,7 @@ impl LockHistory {
     ) -> &mut EndedLocks {
         let (latest, ended) = self.files.entry(ino).or_insert((held, EndedLocks::default()));
         *latest = held;
-        ended.0.retain(|(lock, _)| !locks.contains(lock));
-        ended.0.extend(locks.iter().map(|lock| (*lock, held.until)));
+        ended.add(locks, held.until);
         ended
     }
 
@@ -80,6 +79,16 @@ impl LockHistory {
 }
 
 impl EndedLocks {
+    /// Adds locks that end at this time.
+    pub(crate) fn add(&mut self, locks: &[PlainLock], until: Duration) {
+        self.0.retain(|(lock, _)| !locks.contains(lock));
+        self.0.extend(locks.iter().map(|lock| (*lock, until)));
+    }
+
+    pub(crate) fn times(&mut self) -> impl Iterator<Item = &mut Duration> {
+        self.0.iter_mut().map(|(_, until)| until)
+    }
+
     pub(crate) fn since(&self, time: Duration) -> impl Iterator<Item = (PlainLock, Duration)> {
         self.0.iter().copied().filter(move |(_, until)| *until >= time)
     }

@@ -180,6 +180,11 @@ impl OwnLocks {
             .collect()
     }
 
+    /// Removes and returns the locks of the owners that `is_meant` selects.
+    pub(crate) fn split_off(&mut self, is_meant: impl Fn((LockKind, LockOwner)) -> bool) -> Self {
+        Self { holders: self.holders.extract_if(.., |key, _| is_meant(*key)).collect() }
+    }
+
     pub(crate) fn latest_session(&self) -> Option<SessionId> {
         self.holders.values().map(|held| held.session).max()
     }

@@ -22,6 +22,8 @@
 //!
 //! **Lost locks.** When the session ends, the mount tries to get its locks back ([`outage`]). If it
 //! cannot, every handle through which a lock was taken fails with EIO until it is closed, as on NFS.
+//! The FUSE adapter also refuses all changes by the programs that had an exclusive lock, and by the
+//! [`creators`] of lost lock files.
 //!
 //! Before a lock leaves this mount, the kernel writes its holders' [`mappings`] back.
 //!
@@ -29,6 +31,7 @@
 //! for SQLite databases in WAL mode, and [`lmdb`] those for LMDB. [`mirror`], [`demand`] and
 //! [`history`] are pure.
 
+pub(crate) mod creators;
 mod delegation;
 pub(crate) mod demand;
 pub(crate) mod history;
@@ -81,6 +84,7 @@ pub struct Locks {
     pub(super) waits: Arc<Waits>,
     pub wal: WalGuard,
     pub(crate) lmdb: LmdbGuard,
+    pub creators: creators::Creators,
     /// The files on which a local program holds or wants a lock.
     table: Mutex<HashMap<Ino, Arc<FileLocks>>, { rank::LOCK_TABLE }>,
     /// Lock this after `FileLocks::own`, and before the table in `Files`.
@@ -128,6 +132,7 @@ impl Locks {
     pub(crate) fn new(session: Arc<Session>, files: Arc<Files>) -> Arc<Self> {
         Arc::new(Self {
             waits: Waits::new(Arc::clone(&session)),
+            creators: creators::Creators::new(&session.journal),
             wal: WalGuard::new(Arc::clone(&session), Arc::clone(&files)),
             lmdb: LmdbGuard::new(&session.journal),
             session,

@@ -1,9 +1,10 @@
 //! Keeps track of the locks between the end of their session and the *verdict*, in which the
-//! [reconnect](crate::reconnect) either keeps or loses them all.
+//! [reconnect](crate::reconnect) keeps or loses the locks of each process.
 //!
 //! Once the old session's replies have arrived, programs cannot change a lock until the verdict. The
 //! reconnect never takes a file's turn, because the turn's holder may be waiting for the verdict.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use super::{FileLocks, Locks};
 use crate::files::OpenFile;
 use crate::journal::mutations::LockRow;
 use crate::locks::history::{EndedLocks, PlainLock, WasHeld};
-use okapifs_protocol::types::{Ino, LockRequest, SessionId};
+use okapifs_protocol::types::{Ino, LockKind, LockOwner, LockRequest, SessionId};
 use okapifs_runtime::sometimes;
 
 impl Locks {
@@ -51,28 +52,42 @@ impl Locks {
         history.since(time).map(|(ino, held, locks)| (ino, held, locks.clone())).collect()
     }
 
-    /// Drops all locks, and fails the handles through which they were taken.
-    pub(crate) fn lost(&self) {
-        let mut files: Vec<_> =
+    /// Drops the locks of these processes, or all locks, and fails the handles through which they
+    /// were taken. A lock whose process is unknown may belong to any of them.
+    pub(crate) fn lost(&self, processes: Option<&BTreeSet<u32>>) {
+        let files: Vec<_> =
             self.table.lock().iter().map(|(ino, file)| (*ino, Arc::clone(file))).collect();
-        files.retain(|(_, file)| !file.own.lock().is_empty());
-        if !files.is_empty() {
+        let is_meant = |file: &FileLocks, owner: (LockKind, LockOwner)| {
+            let taker = file.takers.lock().get(&owner).map(|(pid, _)| *pid).filter(|pid| *pid != 0);
+            processes.zip(taker).is_none_or(|(processes, pid)| processes.contains(&pid))
+        };
+        // A lost flock(2) lock alone does not concern SQLite.
+        let concerns_sqlite = |(_, file): &(Ino, Arc<FileLocks>)| {
+            file.own.lock().by_owner().any(|(owner, _)| {
+                is_meant(file, owner) && (processes.is_none() || owner.0 == LockKind::Posix)
+            })
+        };
+        if files.iter().any(concerns_sqlite) {
             sometimes!("a mount loses its locks");
             self.wal.fail_logs();
         }
         for (ino, file) in files {
             let mut own = file.own.lock();
-            let Some(session) = own.latest_session() else { continue };
-            self.note_ended(ino, session, &own.all(), None);
-            self.wal.note_lost(ino, &own);
-            for handle in std::mem::take(&mut *own).handles() {
+            let lost = own.split_off(|owner| is_meant(&file, owner));
+            let Some(session) = lost.latest_session() else { continue };
+            self.note_ended(ino, session, &lost.all(), None);
+            self.wal.note_lost(ino, &lost);
+            for handle in lost.handles() {
                 log::error!(
                     "inode {ino}: a program's lock was lost with the session; the program gets \
                      EIO, so restart it"
                 );
                 self.files.lose(handle);
             }
-            self.session.journal.remove::<LockRow>(ino);
+            self.session.journal.update(|rows| match own.is_empty() {
+                true => rows.remove::<LockRow>(ino),
+                false => rows.change(ino, |LockRow(recorded, _)| recorded.clone_from(&own)),
+            });
         }
     }
 

@@ -9,7 +9,7 @@
 //! 2. F_GETLK reports another session's lock on the byte as a write lock, so SQLite tries again.
 //! 3. A handle that has found another user skips the reset, so its read lock cannot be the mount's
 //!    first. That user may have died in between and left a stale index, which hides commits.
-//! 4. Handles of `NAME-wal` carry no lock, so they fail when the mount loses any lock. A writer
+//! 4. Handles of `NAME-wal` carry no lock, so they fail when the mount loses such locks. A writer
 //!    that has lost its lock still maps the index, so no first lock is granted until it closes.
 //! 5. The last user removes both files, and ignores errors. That removal fails if the user's lock
 //!    on `NAME` is lost, because the files may hold another mount's commits by then.
@@ -26,7 +26,7 @@
 //! So a process that has lost an fcntl(2) lock gets no other lock on that file until it closes a
 //! descriptor of it. Otherwise a second connection could commit pages that it read before the loss.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -182,6 +182,16 @@ impl WalGuard {
             matches!(hazard, Hazard::LostWriter(ino) if is_wanted(*ino))
                 && self.files.is_open(Handle(*writer))
         })
+    }
+
+    /// Returns the open handles that have lost an exclusive lock.
+    pub fn lost_writers(&self) -> BTreeMap<Handle, Ino> {
+        let lost = |(handle, hazard): (&u64, &Hazard)| match hazard {
+            Hazard::LostWriter(ino) => Some((Handle(*handle), *ino)),
+            Hazard::SkipsReset => None,
+        };
+        let hazards = self.hazards.lock();
+        hazards.iter().filter_map(lost).filter(|(handle, _)| self.files.is_open(*handle)).collect()
     }
 
     pub(crate) fn closed(&self, handle: Handle) {

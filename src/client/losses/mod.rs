@@ -158,6 +158,13 @@ impl Ledger {
         ]
     }
 
+    /// Lets no call fail for the losses so far, because their programs have ended.
+    pub(crate) fn forgive(&mut self) {
+        let Losses { count, count_before_recovery, .. } = self.refusals;
+        let refusals = Losses { count, count_before_recovery, ..Losses::default() };
+        *self = Self { refusals, reports: Reports::default() };
+    }
+
     pub(crate) fn reconnect_begins(&mut self) {
         self.refusals.count_before_recovery = self.refusals.count;
     }

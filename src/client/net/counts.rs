@@ -45,6 +45,10 @@ impl Monitors for Counted<dyn Monitors> {
         self.inner.call(request)
     }
 
+    fn await_copy(&self) -> BoxFuture<'_, ()> {
+        self.inner.await_copy()
+    }
+
     fn level(&self) -> u32 {
         self.inner.level()
     }

@@ -15,6 +15,10 @@ pub trait Monitors: Send + Sync + 'static {
     /// `Refused(NoLeader)`. Only a [`Request::Report`] is sent at most once, and never waits.
     fn call<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, Response>;
 
+    /// Waits until the changes that all replies so far have shown would survive the loss of any
+    /// one monitor's disk. Only a group with one voter ever makes this wait.
+    fn await_copy(&self) -> BoxFuture<'_, ()>;
+
     /// Returns the cluster's compatibility level as of the last reply. Requests of a higher level
     /// must not be sent.
     fn level(&self) -> u32;

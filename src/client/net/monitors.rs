@@ -23,7 +23,7 @@
 //! An outage of the monitors is logged once when it begins and once when it ends.
 
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -48,6 +48,9 @@ const PROMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay before reconnecting after a monitor has refused an expired certificate.
 const EXPIRED_RETRY_DELAY: Duration = Duration::from_secs(2);
 
+/// See [`MonitorLink::keep_copied`].
+const COPY_INTERVAL: Duration = Duration::from_secs(5);
+
 type AttachWith = Box<dyn Fn() -> BoxFuture<'static, Vec<Attach>> + Send + Sync>;
 type Progress = Box<dyn Fn() -> (SessionId, u64) + Send + Sync>;
 type Attached = Box<dyn Fn(&SessionOpened) + Send + Sync>;
@@ -61,6 +64,9 @@ pub(crate) struct MonitorLink {
     /// The level of the connection on which a leader last answered. A connection to a monitor that
     /// is still starting may have a higher level.
     level: AtomicU32,
+    /// How many replies were [`Response::Uncopied`], and how many of them are copied by now.
+    uncopied: AtomicU64,
+    copied: AtomicU64,
     is_muted: watch::Sender<bool>,
 }
 
@@ -96,9 +102,12 @@ impl MonitorLink {
             progress: OnceLock::new(),
             attached: OnceLock::new(),
             level: AtomicU32::new(level),
+            uncopied: AtomicU64::new(0),
+            copied: AtomicU64::new(0),
             is_muted: watch::Sender::new(false),
         });
         task::spawn(Arc::clone(&link).keep());
+        task::spawn(Arc::clone(&link).keep_copied());
         link
     }
 
@@ -122,6 +131,15 @@ impl MonitorLink {
     async fn when_unmuted(&self) {
         // This cannot fail, because `self` owns the sender.
         drop(self.is_muted.subscribe().wait_for(|is_muted| !is_muted).await);
+    }
+
+    /// Has uncopied changes copied soon, so that a later fsync with nothing to save returns even
+    /// if the monitor is gone by then. Never returns.
+    async fn keep_copied(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(COPY_INTERVAL).await;
+            self.await_copy().await;
+        }
     }
 
     /// Keeps the session attached to the current target. Never returns.
@@ -199,7 +217,7 @@ impl MonitorLink {
         }
         loop {
             self.when_unmuted().await;
-            match attach_all(target, &parts, detached).await {
+            match self.attach_all(target, &parts, detached).await {
                 Ok(Response::Session(opened)) => {
                     self.links.learn(&opened.monitors);
                     if let Some(attached) = self.attached.get() {
@@ -250,7 +268,7 @@ impl MonitorLink {
                 continue;
             }
             let empty = Attach { session, pins: Vec::new(), more: true };
-            match attach_all(target, &[empty], None).await {
+            match self.attach_all(target, &[empty], None).await {
                 Ok(Response::Refused(Refusal::NoLeader)) => self.links.refused(target),
                 // The real parts will get any other refusal again.
                 Ok(_) => {}
@@ -263,7 +281,7 @@ impl MonitorLink {
     async fn offer(&self, report: &Request) -> Response {
         let served = self.served.borrow().clone().filter(|_| !*self.is_muted.borrow());
         if let Some(Served { target, .. }) = served {
-            let outcome = call_once(&target, wire::encode(report), PROMPT_TIMEOUT).await;
+            let outcome = self.call_once(&target, wire::encode(report), PROMPT_TIMEOUT).await;
             if outcome != Ok(Response::Done) {
                 log::debug!("a report was dropped: {outcome:?}");
             }
@@ -278,6 +296,7 @@ impl MonitorLink {
             Request::Mutate { .. }
             | Request::RenameAfter { .. }
             | Request::Chain { .. }
+            | Request::AwaitCopy
             | Request::Query { .. } => OPERATION_TIMEOUT,
             _ => CALL_TIMEOUT,
         };
@@ -294,7 +313,7 @@ impl MonitorLink {
                 _ = changes.changed() => continue,
                 answer = async {
                     self.when_unmuted().await;
-                    call_once(&target, header.clone(), timeout).await
+                    self.call_once(&target, header.clone(), timeout).await
                 } => answer,
             };
             match answer {
@@ -329,6 +348,47 @@ impl MonitorLink {
             }
         }
     }
+
+    /// Sends all parts of an attachment. Returns the reply to the last part, or the first refusal.
+    async fn attach_all(
+        &self,
+        target: &Target,
+        parts: &[Attach],
+        detached: Option<LeaseStamp>,
+    ) -> Result<Response, CallError> {
+        let mut answer = Response::Done;
+        for attach in parts.iter().cloned() {
+            let request = match detached {
+                Some(detached) => Request::Reattach { attach, detached },
+                None => Request::Attach(attach),
+            };
+            answer = self.call_once(target, wire::encode(&request), PROMPT_TIMEOUT).await?;
+            if answer != Response::Done {
+                break;
+            }
+        }
+        Ok(answer)
+    }
+
+    async fn call_once(
+        &self,
+        target: &Target,
+        header: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Response, CallError> {
+        let (answer, _) = target.connection.call(header, Vec::new(), timeout).await?;
+        match wire::decode(&answer) {
+            Ok(Response::Uncopied(response)) => {
+                self.uncopied.fetch_add(1, Ordering::Relaxed);
+                Ok(*response)
+            }
+            Ok(response) => Ok(response),
+            Err(error) => {
+                log::error!("a monitor sent an invalid response: {error}");
+                Err(CallError::Closed)
+            }
+        }
+    }
 }
 
 impl Monitors for MonitorLink {
@@ -337,6 +397,21 @@ impl Monitors for MonitorLink {
             Request::Report { .. } => self.offer(request).boxed(),
             _ => self.call_until_answered(request).boxed(),
         }
+    }
+
+    fn await_copy(&self) -> BoxFuture<'_, ()> {
+        let replies = self.uncopied.load(Ordering::Relaxed);
+        if self.copied.load(Ordering::Relaxed) >= replies {
+            return std::future::ready(()).boxed();
+        }
+        async move {
+            match self.call_until_answered(&Request::AwaitCopy).await {
+                Response::Done => drop(self.copied.fetch_max(replies, Ordering::Relaxed)),
+                // The changes are on the monitor's disk, as they would be without a second place.
+                other => log::warn!("the monitor does not wait for a second copy: {other:?}"),
+            }
+        }
+        .boxed()
     }
 
     fn level(&self) -> u32 {
@@ -362,36 +437,4 @@ impl Drop for OutageLog {
             log::info!("the monitors are back");
         }
     }
-}
-
-/// Sends all parts of an attachment. Returns the reply to the last part, or the first refusal.
-async fn attach_all(
-    target: &Target,
-    parts: &[Attach],
-    detached: Option<LeaseStamp>,
-) -> Result<Response, CallError> {
-    let mut answer = Response::Done;
-    for attach in parts.iter().cloned() {
-        let request = match detached {
-            Some(detached) => Request::Reattach { attach, detached },
-            None => Request::Attach(attach),
-        };
-        answer = call_once(target, wire::encode(&request), PROMPT_TIMEOUT).await?;
-        if answer != Response::Done {
-            break;
-        }
-    }
-    Ok(answer)
-}
-
-async fn call_once(
-    target: &Target,
-    header: Vec<u8>,
-    timeout: Duration,
-) -> Result<Response, CallError> {
-    let (answer, _) = target.connection.call(header, Vec::new(), timeout).await?;
-    wire::decode(&answer).map_err(|error| {
-        log::error!("a monitor sent an invalid response: {error}");
-        CallError::Closed
-    })
 }

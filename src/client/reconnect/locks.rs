@@ -5,10 +5,12 @@
 //! first *borrows* each such lock, so that no other machine can take it between the check and the
 //! change. Afterwards it returns the held locks to their programs, and releases the others.
 //!
-//! A mount keeps all its locks or none. Otherwise SQLite could keep the lock on its database, and
-//! write a checkpoint from a stale index.
+//! A process keeps all its locks or none. Otherwise SQLite could keep the lock on its database, and
+//! write a checkpoint from a stale index. A lost change may belong to any process, so it costs the
+//! mount all its locks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
@@ -16,6 +18,7 @@ use bincode::{Decode, Encode};
 use super::Reconnector;
 use crate::journal::{JournaledMap, tables};
 use crate::locks::history::PlainLock;
+use crate::locks::lmdb::GUARD_OWNER;
 use crate::locks::mirror::BORROWER;
 use crate::losses::Loss;
 use crate::reconnect::replay_plan::Plan;
@@ -36,8 +39,9 @@ tables!(ReclaimedLocks: Ino => Reclaimed);
 /// The files whose locks the running reconnect must return.
 pub(crate) type Loans = JournaledMap<Reclaimed>;
 
-/// The locks to reclaim on each file, each with the time until which this mount held it.
-type WantedLocks = BTreeMap<Ino, Vec<(LockRequest, Duration)>>;
+/// A lock to reclaim, with the time until which this mount held it.
+type Wanted = (LockRequest, Duration);
+type WantedLocks = BTreeMap<Ino, Vec<Wanted>>;
 
 impl Reconnector {
     /// Tells the plan which of its changes were made under a lock that another session may have
@@ -50,34 +54,52 @@ impl Reconnector {
     ) {
         self.locks.when_answered().await;
         let since = plan.oldest().map_or(lost_at, |made| made.min(lost_at));
-        if let Some(held_until) = self.borrow_ranges(session, since).await {
-            plan.lock_taken(held_until);
-            if held_until >= lost_at {
-                self.session.losses().record(Loss::Lock);
-            }
+        let mut taken = self.borrow_ranges(session, since).await;
+        taken.iter().map(|(_, until)| *until).max().into_iter().for_each(|at| plan.lock_taken(at));
+        taken.retain(|(_, until)| *until >= lost_at);
+        self.lose_taken(&taken);
+    }
+
+    /// Drops all locks of the processes that held these, if they are known. Otherwise the verdict
+    /// drops the locks of all processes.
+    fn lose_taken(&self, taken: &[Wanted]) {
+        let processes = BTreeSet::from_iter(taken.iter().map(|(lock, _)| lock.pid));
+        if processes.is_empty() {
+            return;
         }
+        let spares_others = self.may_keep_locks() && !processes.contains(&0);
+        self.session.losses().record(Loss::Lock);
+        if spares_others {
+            self.locks.lost(Some(&processes));
+            self.contained_losses.store(self.session.losses().count(), SeqCst);
+        }
+    }
+
+    fn may_keep_locks(&self) -> bool {
+        !self.has_lost() || self.contained_losses.load(SeqCst) == self.session.losses().count()
     }
 
     /// Gives the verdict on the programs' locks, and releases all other borrowed locks. Returns
     /// true if the reconnect has lost a lock or a change.
     pub(super) async fn return_locks(&self, session: SessionId) -> bool {
-        if !self.has_lost() && self.reclaim_held(session).await.is_some() {
-            self.session.losses().record(Loss::Lock);
+        while self.may_keep_locks() {
+            match &self.reclaim_held(session).await[..] {
+                [] => break,
+                taken => self.lose_taken(taken),
+            }
         }
-        let has_lost = self.has_lost();
-        if has_lost {
-            self.locks.lost();
+        if !self.may_keep_locks() {
+            self.locks.lost(None);
             self.reclaim_held(session).await;
         }
         if self.session.id() == session {
             self.loans.lock().clear();
         }
-        has_lost
+        self.has_lost()
     }
 
-    /// Borrows the held locks and those that ended at or after `since`. Returns the latest time at
-    /// which this mount held a lock that is now taken.
-    async fn borrow_ranges(&self, session: SessionId, since: Duration) -> Option<Duration> {
+    /// Borrows the held locks and those that ended at or after `since`. Returns the taken ones.
+    async fn borrow_ranges(&self, session: SessionId, since: Duration) -> Vec<Wanted> {
         let mut wanted = self.held_locks();
         wanted.values_mut().flatten().for_each(|(lock, _)| lock.owner = BORROWER);
         for (ino, _, ended) in self.locks.ended_since(since) {
@@ -98,7 +120,7 @@ impl Reconnector {
     }
 
     /// Replaces the borrowed locks with those that programs hold.
-    async fn reclaim_held(&self, session: SessionId) -> Option<Duration> {
+    async fn reclaim_held(&self, session: SessionId) -> Vec<Wanted> {
         let mut wanted = self.held_locks();
         if !wanted.is_empty() {
             sometimes!("a mount keeps its locks");
@@ -111,15 +133,18 @@ impl Reconnector {
 
     fn held_locks(&self) -> WantedLocks {
         let (mut wanted, now) = (WantedLocks::new(), self.session.monotonic());
-        for lock in self.locks.held_requests() {
+        for mut lock in self.locks.held_requests() {
+            if lock.owner == GUARD_OWNER {
+                // All users of the database rely on it.
+                lock.pid = 0;
+            }
             wanted.entry(lock.ino).or_default().push((lock, now));
         }
         wanted
     }
 
-    /// Returns the latest time among the locks that are taken. Returns `None` if all are intact,
-    /// or if the session ends, because the reconnect then begins again.
-    async fn reclaim(&self, session: SessionId, wanted: &WantedLocks) -> Option<Duration> {
+    /// Returns the locks that are taken. Returns none if the session ends, because the reconnect then begins again.
+    async fn reclaim(&self, session: SessionId, wanted: &WantedLocks) -> Vec<Wanted> {
         let ops = wanted.iter().map(|(&ino, locks)| Op::Reclaim {
             ino,
             locks: locks.iter().map(|(lock, _)| *lock).collect(),
@@ -129,17 +154,19 @@ impl Reconnector {
             replies.extend(self.session.mutate_for_replay(session, portion.to_vec()).await);
         }
         if self.session.id() != session {
-            return None;
+            return Vec::new();
         }
-        let taken = wanted.iter().zip(replies).filter_map(|((ino, locks), reply)| {
+        let taken = wanted.iter().zip(replies).flat_map(|((ino, locks), reply)| {
             let reply = unpack!(Reply::Taken, reply).inspect_err(|errno| {
                 log::warn!("inode {ino}: this mount cannot get its locks back: {errno}");
             });
             let is_intact = |index: &u32| reply.as_ref().is_ok_and(|it| !it.contains(index));
             let taken = locks.iter().zip(0..).filter(|(_, index)| !is_intact(index));
-            taken.map(|((_, until), _)| *until).max().inspect(|_| log_taken(*ino))
+            let taken = Vec::from_iter(taken.map(|(lock, _)| *lock));
+            taken.first().inspect(|_| log_taken(*ino));
+            taken
         });
-        taken.max()
+        taken.collect()
     }
 }
 

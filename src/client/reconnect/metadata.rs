@@ -70,8 +70,10 @@ impl Reconnector {
 
     fn lose_name(&self, op: &DeferredOp, why: impl Display) -> Outcome {
         log::error!("{} is lost ({why}): check it, and do it again", described(op));
+        self.flusher.spool.note_lost_change(format!("{} is lost ({why})", described(op)));
         sometimes!("a name is lost");
         self.session.losses().record(Loss::Name(op));
+        self.locks.creators.note_lost(op);
         let is_file = op.made().is_none_or(|create| create.kind == FileKind::Regular);
         if is_file && op.new_name().is_some() {
             self.fail_file(op.ino());
@@ -81,7 +83,10 @@ impl Reconnector {
 
     pub(super) fn lose_attrs(&self, lost: &LostAttrs, why: impl Display) -> Outcome {
         let HeldAttrs { ino, changes, .. } = lost.set;
-        log::error!("attributes of inode {ino} are lost ({why}): set them again: {changes:?}");
+        let change =
+            format!("attributes of inode {ino} are lost ({why}): set them again: {changes:?}");
+        log::error!("{change}");
+        self.flusher.spool.note_lost_change(change);
         match lost.base.kind {
             FileKind::Regular => self.fail_file(ino),
             _ => self.session.losses().record(Loss::Directory(ino)),

@@ -18,7 +18,7 @@ pub(crate) mod replay_plan;
 mod restart;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -65,6 +65,8 @@ pub(crate) struct Reconnector {
     pub(crate) inheritance: Mutex<Option<restart::Inheritance>, { rank::INHERITANCE }>,
     /// True while only the journal has the unsaved changes of an earlier process.
     pub(crate) is_loading: AtomicBool,
+    /// The mount's count of losses when it last lost only the locks of known processes.
+    pub(crate) contained_losses: AtomicU64,
 }
 
 /// The result of replaying one change.
@@ -84,6 +86,9 @@ impl Reconnector {
     ) {
         while let Some(ended) = lost.recv().await {
             sometimes!("a mount begins to recover");
+            if self.session.is_revoked() {
+                self.flusher.spool.forbid_replay();
+            }
             if ended.incarnation() != self.session.id().incarnation() {
                 log::error!(
                     "the monitors have gone back to an older state, which may lack synced changes: \
@@ -148,6 +153,7 @@ impl Reconnector {
     /// operations already.
     pub(crate) async fn replay(&self, ops: &[Unsaved], are_in_doubt: bool) -> SessionId {
         let mut plan = Plan::new(ops, are_in_doubt);
+        self.flusher.spool.set_places(ops);
         if !ops.is_empty() {
             self.clear_cache().await;
         }
@@ -171,6 +177,7 @@ impl Reconnector {
                 break session;
             }
         };
+        self.flusher.spool.set_places(&[]);
         if !ops.is_empty() {
             // A lookup by another path may have cached an inode halfway through the replay.
             self.clear_cache().await;

@@ -11,9 +11,11 @@
 //! | may or may not have been applied | [`ChangeError::IN_DOUBT`] |
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::{Session, unexpected};
 use crate::deferred_ops::delegations::DeferredSeq;
+use crate::fs::Requester;
 use crate::journal::requests::{self, Receipt, Step};
 use crate::leases::Asking;
 use crate::losses::{Call, Effect};
@@ -65,9 +67,23 @@ impl Session {
                 Err(ChangeError::TryAgain) => {}
                 // A volume may have begun to encrypt names, so that the leader refuses plain ones.
                 Err(ChangeError::GONE) if self.key_generation() != generation => {}
+                Ok(changed)
+                    if self.is_dirsync.load(Ordering::Relaxed)
+                        || Requester::current().is_nfs_server =>
+                {
+                    return self.await_copy().await.map(|()| changed);
+                }
                 outcome => return outcome.map_err(ChangeError::errno),
             }
         }
+    }
+
+    /// Waits until the changes that the monitors have acknowledged are on more than one disk, if
+    /// the cluster has several. Fails if a recovery comes first, which may have lost them.
+    pub(crate) async fn await_copy(&self) -> Result<(), Errno> {
+        let incarnation = self.monitors.incarnation();
+        self.monitors.await_copy().await;
+        if self.monitors.incarnation() == incarnation { Ok(()) } else { Err(Errno::Io) }
     }
 
     /// Fails with [`Errno::Io`] if the running request must report a loss.

@@ -18,10 +18,11 @@ use crate::net::link::Monitors;
 use crate::session::contact::Contact;
 use crate::session::slots::Slots;
 use okapifs_protocol::types::timing::IDLE_RENEWAL_INTERVAL;
-use okapifs_protocol::types::{Ino, SessionId, Slot, SlotSeq};
+use okapifs_protocol::types::{Errno, Ino, SessionId, Slot, SlotSeq};
 use okapifs_protocol::wire::claims::Hold;
 use okapifs_protocol::wire::metadata::{
-    ClientInfo, NONCE_MOUNT_BITS, Refusal, Request, Response, SessionOpened, TakeOver,
+    ClientInfo, MountTroubles, NONCE_MOUNT_BITS, Refusal, Request, Response, SessionOpened,
+    TakeOver,
 };
 use okapifs_runtime::clock::Clock;
 use okapifs_runtime::random::{Random, SystemRandom};
@@ -35,7 +36,7 @@ pub struct SessionRow {
     pub session: SessionId,
     /// Rises with each process that takes the session over.
     pub(super) nonce: u128,
-    pub(super) run_lock: String,
+    pub(crate) run_lock: String,
     /// The first generation of this process's pins.
     pub(crate) pins_from: u64,
     /// During a reconnect, the last session in which the mount worked, and when its loss was
@@ -43,7 +44,12 @@ pub struct SessionRow {
     pub(crate) lost: Option<(SessionId, Duration)>,
 }
 
+/// The directory that the mount shows.
+#[derive(Debug, Encode, Decode)]
+pub(crate) struct Root(pub(crate) Ino);
+
 tables! {
+    Root: () => Root,
     Session: () => SessionRow,
     Losses: () => Losses,
     LossReports: () => Reports,
@@ -160,6 +166,33 @@ impl Session {
         reopening
     }
 
+    /// Makes this mount continue the one that had the `earlier` session, as if it had lost that
+    /// session itself. Keep the guard until [`Self::inherit`] has returned.
+    pub(crate) async fn succeed(&self, earlier: SessionId) -> Result<MutexGuard<'_, ()>, Errno> {
+        let reopening = self.reopening.lock().await;
+        match self.monitors.call(&Request::Succeed { session: self.id(), earlier }).await {
+            Response::Done => {}
+            other => return Err(unexpected(&other)),
+        }
+        let lost = Some((earlier, self.monotonic()));
+        self.journal.update(|rows| rows.change((), |row: &mut SessionRow| row.lost = lost));
+        Ok(reopening)
+    }
+
+    pub(crate) async fn report_troubles(&self, troubles: MountTroubles) {
+        self.tell(&Request::MountTroubles { session: self.id(), troubles }).await;
+    }
+
+    /// Returns the machine's ID, and the ID of its current boot.
+    pub(crate) fn machine(&self) -> (String, String) {
+        let client = self.client.lock();
+        (client.node.clone(), client.boot.clone())
+    }
+
+    pub fn mute(&self) {
+        self.monitors.set_muted(true);
+    }
+
     /// Adopts the journal's session. It has no slots until [`Self::cancel_in_flight`].
     pub(crate) fn inherit(&self) -> SessionRow {
         let mut row: SessionRow = self.journal.get(()).expect("a mount records its session");
@@ -173,6 +206,7 @@ impl Session {
         }
         self.inherit_settings();
         self.past.inherit();
+        self.parking_key.lock().inherit();
         let (mut slots, mut pools) = (self.slots.lock(), self.ids.pools.lock());
         self.contact.send_replace(Contact::inherited(row.session, row.lost.map(|(_, at)| at)));
         *slots = Slots::withheld(row.session);

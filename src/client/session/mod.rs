@@ -38,14 +38,16 @@ pub(crate) use self::changes::{Coupling, refused_after_loss};
 use self::contact::{Contact, GrantTerm};
 use self::credits::{Credits, Spent};
 pub(crate) use self::handover::Frozen;
+pub(crate) use self::handover::Root;
 pub use self::handover::SessionRow;
 use self::id_map::IdMap;
 use self::ids::Ids;
+pub(crate) use self::keys::WrappedKey;
 use self::slots::Slots;
 use self::time::ClusterTime;
 use super::deferred_ops::queue::DeferredQueue;
-use super::journal::Journal;
 use super::journal::requests::Requests;
+use super::journal::{Journal, JournaledMap};
 use super::leases::Leases;
 use super::mutex::{Mutex, RwLock, rank};
 use super::net::link::Monitors;
@@ -86,6 +88,8 @@ pub struct Session {
     cache_used: Notify,
     /// Serializes attempts to open a new session.
     reopening: tokio::sync::Mutex<()>,
+    /// Whether every change must be durable when its call returns (the mount option `dirsync`).
+    pub(crate) is_dirsync: AtomicBool,
     /// Set by [`Self::end`].
     has_ended: AtomicBool,
     lost: mpsc::UnboundedSender<SessionId>,
@@ -107,6 +111,7 @@ pub struct Session {
     pub leases: Arc<Leases>,
     id_map: RwLock<Arc<IdMap>>,
     keys: Mutex<keys::Keys>,
+    parking_key: Mutex<JournaledMap<WrappedKey>>,
 }
 
 impl Session {
@@ -160,9 +165,11 @@ impl Session {
             renewed_at: Mutex::default(),
             time: Mutex::default(),
             keys: Mutex::default(),
+            parking_key: Mutex::new(JournaledMap::new(&journal)),
             past: SnapshotDirs::new(&journal),
             deferred: DeferredQueue::default(),
             reopening: tokio::sync::Mutex::default(),
+            is_dirsync: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
             lost,
             monitors,
@@ -239,6 +246,10 @@ impl Session {
 
     pub fn is_revoked(&self) -> bool {
         self.contact.borrow().is_revoked()
+    }
+
+    pub(crate) fn has_hold(&self) -> bool {
+        self.hold.is_some()
     }
 
     /// Returns true if the mount has lost its hold. It then behaves as a revoked one, for good.

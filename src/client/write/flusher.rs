@@ -29,10 +29,10 @@ use super::core::budget::Budgets;
 use super::core::buffer::Weight;
 use super::core::cut::Cut;
 use super::freeze::{Frozen, Which};
-use super::lost_found::LostFound;
 use super::placer::Placer;
 use crate::file::{File, FileState};
 use crate::mutex::{Mutex, rank};
+use crate::parked::Spool;
 use crate::read::blocks::Blocks;
 use crate::session::Session;
 use okapifs_protocol::types::VolumeId;
@@ -44,7 +44,7 @@ pub struct Flusher {
     pub(crate) session: Arc<Session>,
     pub placer: Placer,
     pub(super) blocks: Arc<Blocks>,
-    pub(crate) lost_found: LostFound,
+    pub(crate) spool: Arc<Spool>,
     /// The limit on bytes that are dirty or in flight. A volume may use as much as it leaves free
     /// for the others. A single active volume thus gets half, and a stuck volume leaves as much as
     /// it uses to the next (dynamic thresholds, Choudhury & Hahne 1998).
@@ -102,7 +102,7 @@ impl Flusher {
         session: Arc<Session>,
         placer: Placer,
         blocks: Arc<Blocks>,
-        lost_found: LostFound,
+        spool: Arc<Spool>,
         unsaved_bytes_max: u64,
     ) -> (Arc<Self>, UnboundedReceiver<Arc<Lane>>, UnboundedReceiver<Arc<File>>) {
         let (clean_files, became_clean) = mpsc::unbounded_channel();
@@ -111,7 +111,7 @@ impl Flusher {
             session,
             placer,
             blocks,
-            lost_found,
+            spool,
             unsaved_bytes_max,
             lanes: Mutex::default(),
             new_lanes,

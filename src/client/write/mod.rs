@@ -15,14 +15,12 @@
 //! * [`placer`]: puts a stripe's shards on servers.
 //! * [`commit`]: asks the monitors to make stripes part of their files.
 //! * [`replay`]: handles data that is uncommitted when the session is lost.
-//! * [`lost_found`]: saves data on this machine when it can no longer be committed.
 
 pub mod admission;
 pub mod commit;
 pub(crate) mod core;
 pub(super) mod flusher;
 pub mod freeze;
-pub(super) mod lost_found;
 pub(super) mod pipeline;
 pub(super) mod placer;
 mod replay;

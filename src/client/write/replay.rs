@@ -103,11 +103,17 @@ impl Flusher {
         let is_lost = replay.is_some();
         if let Some(replay) = replay {
             sometimes!("data is parked");
-            self.lost_found.keep(file.ino, replay, why).await;
+            self.keep(file, &replay, why).await;
             self.fail_replay(file.ino, &mut file.change(), Errno::Io);
         }
         self.drop_replay(file);
         is_lost
+    }
+
+    /// Writes a file's bytes to the spool. `why` says why they are not in the file.
+    pub(crate) async fn keep(&self, file: &File, bytes: &Replay, why: String) {
+        let volume = file.state().base.as_ref().map(|attr| attr.volume);
+        self.spool.keep(file.ino, volume, bytes, why).await;
     }
 
     /// Lets programs use the file again, with the content that the monitors have.
@@ -143,7 +149,7 @@ impl Flusher {
             (refused, state.losses.is_replayed(part.born))
         };
         let why = format!("the cluster has refused written data ({errno})");
-        self.lost_found.keep(file.ino, refused, why).await;
+        self.keep(file, &refused, why).await;
         if is_replayed {
             sometimes!("the cluster refuses replayed data");
             self.fail_replay(file.ino, &mut file.change(), errno);

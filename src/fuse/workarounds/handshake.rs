@@ -14,7 +14,7 @@ use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::os::unix::net::UnixDatagram;
 
 use bincode::{Decode, Encode};
-use fuser::{Config, Filesystem, Session, SessionACL};
+use fuser::{Config, Filesystem, InitFlags, Session, SessionACL};
 
 use okapifs_client::fs::{Handle, Lock};
 use okapifs_protocol::types::{LockKind, LockMode};
@@ -25,8 +25,10 @@ const HEADER_BYTES: usize = 40;
 /// The minor protocol version that we report to the kernel, although fuser supports a newer one.
 /// Release 0.4.0 reports 44, and a handover requires identical replies to FUSE_INIT.
 const MINOR_VERSION: u32 = 44;
-/// The position of the minor version in the answer to FUSE_INIT.
+/// Positions in the answer to FUSE_INIT.
 const MINOR_VERSION_AT: usize = 20;
+const UPPER_FLAGS_AT: usize = 48;
+const REQUEST_TIMEOUT_AT: usize = 56;
 const FUSE_SETLKW: u32 = 33;
 const FUSE_INTERRUPT: u32 = 36;
 const FUSE_LK_FLOCK: u32 = 1;
@@ -79,10 +81,20 @@ pub(crate) fn repeat<F: Filesystem>(
     threads: usize,
 ) -> io::Result<(Session<F>, Feed)> {
     let (session, feed, reply) = start(filesystem, &handshake.request, threads)?;
-    match reply == handshake.reply {
+    match without_timeout(reply) == without_timeout(handshake.reply.clone()) {
         true => Ok((session, feed)),
         false => Err(io::Error::other("this program needs other features of the kernel")),
     }
+}
+
+/// Clears the request timeout in an answer to FUSE_INIT. It depends on sysctls that may have changed
+/// since the mount was made. The kernel keeps the first value, and the daemon relies on none.
+fn without_timeout(mut reply: Vec<u8>) -> Vec<u8> {
+    let flag = ((InitFlags::FUSE_REQUEST_TIMEOUT.bits() >> 32) as u32).to_ne_bytes();
+    for (at, mask) in [(UPPER_FLAGS_AT, &flag[..]), (REQUEST_TIMEOUT_AT, &[u8::MAX; 2])] {
+        reply.iter_mut().skip(at).zip(mask).for_each(|(byte, mask)| *byte &= !mask);
+    }
+    reply
 }
 
 fn start<F: Filesystem>(

@@ -3,7 +3,8 @@
 //!
 //! If the disks of all monitors are lost, the servers still have every byte, but no record of which
 //! file it belongs to. So a few servers store the monitors' records next to their shards
-//! ([`namespace::backup`]). These backups are at most about ten seconds behind.
+//! ([`namespace::backup`]). These backups are at most about ten seconds behind, and get a state
+//! at once if the leader wants it there.
 //!
 //! A backup begins with a full copy, made in portions while the state keeps changing. Each portion
 //! includes the changes since the previous one ([`wire::backup`](okapifs_protocol::wire::backup)). Once the

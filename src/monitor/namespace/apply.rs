@@ -107,6 +107,7 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
             return sessions::close(txn, at, *session, *evicted);
         }
         Action::TakeOver(take_over) => return sessions::take_over(txn, at, take_over),
+        Action::Succeed { session, earlier } => return sessions::succeed(txn, *session, *earlier),
         Action::ForgetSession { session } => return sessions::forget(txn, *session),
         Action::ForgetCourtesy { entries, as_of } => courtesy::forget(txn, entries, *as_of)?,
         Action::Unpin { session, ino } => orphans::unpin(txn, at, *session, *ino)?,

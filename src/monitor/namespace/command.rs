@@ -426,6 +426,13 @@ pub enum Action {
     /// Raises the level of a cluster that was stopped at a level which no monitor runs at any more.
     /// The records of its members still name their old programs, so they are not checked.
     Migrate(u32),
+    /// Hands the records of an ended mount's evicted sessions to the mount that replays its journal.
+    Succeed {
+        /// The new mount's session.
+        session: SessionId,
+        /// One of the ended mount's sessions.
+        earlier: SessionId,
+    },
 }
 
 /// A client's mutation, as the leader has decided to log it.

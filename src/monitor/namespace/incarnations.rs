@@ -40,6 +40,15 @@ pub(super) fn next_op(read: &dyn Read, op: OpSeq, action: &Action) -> Result<OpS
     Ok(op.next().max(OpSeq(incarnation.first_number().unwrap_or(0))))
 }
 
+/// Returns true if a server has witnessed something that this state does not know about.
+pub(crate) fn has_forgotten(
+    read: &dyn Read,
+    name: &str,
+    witnessed: &Witnessed,
+) -> Result<bool, StoreError> {
+    is_forgotten(read, super::query::op_seq(read)?, name, witnessed)
+}
+
 /// Returns true if a server has witnessed something that the state at `op` does not know about.
 fn is_forgotten(
     read: &dyn Read,

@@ -93,7 +93,7 @@ pub mod grants;
 mod history;
 mod holdings;
 pub(crate) mod holds;
-mod incarnations;
+pub(crate) mod incarnations;
 mod inodes;
 mod keys;
 mod level;

@@ -145,6 +145,24 @@ pub(super) fn take_over(
     Ok(Outcome::Done)
 }
 
+/// Makes the evicted sessions of an ended mount count as earlier sessions of another mount.
+pub(super) fn succeed(
+    txn: &mut Txn<'_>,
+    id: SessionId,
+    earlier: SessionId,
+) -> Result<Outcome, StoreError> {
+    let Some(Session { owner, client, .. }) = get(txn, &keys::session(id))? else {
+        return Ok(Outcome::NoSession);
+    };
+    let Some(ended) = get(txn, &keys::evicted(earlier))? else { return Ok(Outcome::Done) };
+    for (id, evicted) in take(txn, &keys::all::<Evicted>(), usize::MAX)? {
+        if evicted.owner == owner && evicted.client.is_same_mount(&ended.client) {
+            txn.put(&keys::evicted(id), &Evicted { client: client.clone(), ..evicted });
+        }
+    }
+    Ok(Outcome::Done)
+}
+
 /// Deletes the replies of an evicted session, once its process is no longer expected to ask for
 /// them.
 pub(super) fn forget(txn: &mut Txn<'_>, id: SessionId) -> Result<Outcome, StoreError> {

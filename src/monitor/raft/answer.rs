@@ -1,5 +1,6 @@
 //! Handles Raft messages from the other members.
 
+use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendError, VoteRequest};
 
 use super::{Raft, types};
@@ -20,6 +21,7 @@ impl Raft {
         match ask {
             Ask::Append { vote, previous, entries, committed } => {
                 check_gapless(previous, &entries)?;
+                self.check_keeps_applied(previous, &entries)?;
                 self.record_support(vote.term);
                 let entries = entries.into_iter().map(types::received_entry);
                 let request = AppendEntriesRequest {
@@ -49,6 +51,23 @@ impl Raft {
                 let ago = self.since_support_before(term).ok_or("it is in an earlier term")?;
                 Ok(Answer::LastSupport { ago_ms: ago.as_millis().try_into().unwrap_or(u64::MAX) })
             }
+        }
+    }
+
+    /// Refuses to replace entries that are applied here. Only a leader that was restored from an
+    /// old copy sends such entries, and this log may be all that is left of the changes since.
+    fn check_keeps_applied(
+        &self,
+        previous: Option<Position>,
+        entries: &[Entry],
+    ) -> Result<(), String> {
+        let applied = self.inner.metrics.borrow_watched().last_applied.map(types::position);
+        let mut sent = previous.into_iter().chain(entries.iter().map(|entry| entry.position));
+        match applied {
+            Some(applied) if sent.any(|at| at.index <= applied.index && at.term > applied.term) => {
+                Err(format!("it has applied entry {}, which the leader lacks", applied.index))
+            }
+            _ => Ok(()),
         }
     }
 

@@ -66,6 +66,19 @@ impl Raft {
         }
     }
 
+    /// Waits until one of these members has the entry on its disk. Never returns if Raft stops.
+    pub(crate) async fn replicated_to_any(&self, members: &BTreeSet<MonitorId>, index: u64) {
+        let mut metrics = self.inner.metrics.clone();
+        let has_it = |now: &super::Metrics| {
+            now.replication.iter().flatten().any(|(id, at)| {
+                members.contains(&MonitorId(*id)) && at.is_some_and(|at| at.index >= index)
+            })
+        };
+        if metrics.wait_until(has_it).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
     /// Adds a monitor as a non-voting member.
     pub(crate) async fn add_learner(
         &self,

@@ -475,7 +475,7 @@ impl Raft {
 
     /// Returns the term if this member is the only voter, leads, and has applied every entry that
     /// was in its log at start-up. (Later commands are answered only once they are applied.)
-    fn leads_alone(&self) -> Option<u64> {
+    pub(crate) fn leads_alone(&self) -> Option<u64> {
         let metrics = self.inner.metrics.borrow_watched();
         let mut voters = metrics.membership_config.voter_ids();
         let applied = metrics.last_applied;

@@ -17,6 +17,8 @@ use okapifs_runtime::system::lock::LockError;
 pub struct Config {
     /// Its data directory.
     pub dir: PathBuf,
+    /// The device that holds `dir`, as a server on this machine would describe it.
+    pub device: String,
     /// `host:port` to listen on; port 0 takes a free one.
     pub listen: String,
     /// Its ID, or `None` until it is a member.
@@ -115,6 +117,11 @@ pub enum RunError {
         "this monitor was retired by `okapifs recover`, and the cluster goes on with the monitor at {successor}: keep {} until you have checked your files, then remove it", .dir.display()
     )]
     Retired { successor: String, dir: PathBuf },
+    /// It is the only voter, and has forgotten changes that another member has seen.
+    #[error(
+        "this monitor has forgotten changes that the cluster has acknowledged, as after a rollback of its machine or a restore from a backup: run `okapifs recover`, which goes on from the newest copy of the metadata"
+    )]
+    Outdated,
     /// The other monitors refuse to admit this one.
     #[error("{0}")]
     Refused(String),

@@ -19,6 +19,9 @@ use okapifs_runtime::steady::Steadiness;
 pub struct Member {
     pub(crate) id: MonitorId,
     pub(crate) cluster: ClusterId,
+    /// Its machine's ID, and the device that holds its directory.
+    pub(crate) node: String,
+    pub(crate) device: String,
     pub(crate) credentials: Credentials,
     pub(crate) links: Links,
     pub(crate) issuer: Arc<Issuer>,

@@ -41,9 +41,9 @@ mod tests;
 mod vault;
 
 pub use self::config::{Bootstrap, Config, Milestone, RunError};
-pub use self::run::run;
 #[cfg(any(test, feature = "testing"))]
 pub use self::run::run_with;
+pub use self::run::{is_outdated, run};
 use crate::store::StoreError;
 use okapifs_protocol::wire::metadata::Refusal;
 

@@ -15,7 +15,7 @@ use super::config::{Config, RunError};
 use super::connections;
 use super::consensus::Consensus;
 use super::dispatch::Dispatcher;
-use super::group::links::Links;
+use super::group::links::{Expulsion, Links};
 use super::group::part_files;
 use super::group::peers::{self, Peers};
 use super::group::{join, members, migration, restart, retirement};
@@ -36,13 +36,21 @@ use okapifs_runtime::net::renewal::Renewal;
 use okapifs_runtime::net::rpc::Listener;
 use okapifs_runtime::random::{Random, SystemRandom};
 use okapifs_runtime::system::lock::DirLock;
-use okapifs_runtime::system::raise_descriptor_limit;
+use okapifs_runtime::system::{files, raise_descriptor_limit};
 use okapifs_runtime::task::{self, JoinSet};
 
 /// How long a starting monitor waits for a leader before it serves callers anyway.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a monitor with a full disk checks for free space.
 const ROOM_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The empty file that marks a monitor which has stopped with [`RunError::Outdated`].
+const OUTDATED: &str = "outdated";
+
+/// Returns true if the monitor in `dir` is known to have forgotten changes.
+pub fn is_outdated(dir: &Path) -> io::Result<bool> {
+    dir.join(OUTDATED).try_exists()
+}
 
 /// Runs a monitor until `shutdown` turns true. Calls `ready` with its address once it is serving.
 pub async fn run(
@@ -67,8 +75,11 @@ pub async fn run_with(
     if let Err(error) = raise_descriptor_limit() {
         log::warn!("cannot raise the limit on open files: {error}");
     }
-    let tls = config.dir.join("tls");
+    let (tls, mark) = (config.dir.join("tls"), config.dir.join(OUTDATED));
     let ended = serve(config, open_store, ready, shutdown).await;
+    if matches!(ended, Err(RunError::Outdated)) {
+        files::write_atomic(&mark, b"", 0o600)?;
+    }
     // A removed monitor may have missed the leader's order to delete old parts of the master key.
     if matches!(ended, Err(RunError::Removed { .. }))
         && let Err(error) = part_files::wipe_all(tls.clone()).await
@@ -140,6 +151,8 @@ async fn serve(
     let member = Member {
         id,
         cluster: identity.id,
+        node: peers.profile.node.clone(),
+        device: config.device.clone(),
         credentials: config.credentials.clone(),
         links: peers.links.clone(),
         issuer,
@@ -221,6 +234,11 @@ async fn begin(
     let serving =
         task::spawn(listener.serve(credentials, incarnation, Arc::clone(&dispatcher), shutdown));
     let id = join::settle(config, peers, &log_dir).await?;
+    if is_outdated(&config.dir)? {
+        // If a recovery has retired this monitor meanwhile, that reason is kept.
+        peers.links.expel(Expulsion::Outdated);
+        return Err(expelled(peers, config).await);
+    }
     peers.links.is_member(id);
     let address = peers.profile.address.clone();
     let raft_config = RaftConfig { dir: log_dir, id, address, gauge };

@@ -51,6 +51,10 @@ impl SealKey {
         Self(key)
     }
 
+    pub(crate) fn of(secret: &crate::types::Secret) -> Self {
+        Self(secret.0)
+    }
+
     /// The key as it is written to a file: 64 hexadecimal digits.
     pub fn to_hex(&self) -> String {
         HEXLOWER_PERMISSIVE.encode(&self.0)

@@ -21,6 +21,10 @@ pub const CTIME_LEVEL: u32 = 7;
 pub const OVERDRAFT_LEVEL: u32 = 7;
 /// A renewal tells the client the leader's time.
 pub const CLUSTER_TIME_LEVEL: u32 = 7;
+/// An fsync waits until the changes of a sole voter are in a second place.
+pub const SECOND_PLACE_LEVEL: u32 = 7;
+/// A mount may replay the parked journal of an earlier mount, and reports what stays parked.
+pub const PARKING_LEVEL: u32 = 7;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

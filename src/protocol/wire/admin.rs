@@ -485,6 +485,12 @@ pub const SERVER_MAINTENANCE: &str = "server-maintenance";
 /// The kinds of the reasons that say that new data does not fit.
 pub const SERVERS_FULL: &str = "servers-full";
 pub const MONITORS_FULL: &str = "monitors-full";
+/// The kind of a key without a reason: only one disk has the latest changes of the metadata.
+pub const ONE_COPY: &str = "one-copy";
+/// The kind of a key without a reason: sync(2) does not reach a mount on this host.
+pub const NO_SENTINEL: &str = "no-sentinel";
+/// The words by which the simulator finds the reason about parked changes.
+pub const PARKED: &str = "with parked changes that the cluster lacks";
 
 /// The words by which commands find the reason about work that has paused for lack of space.
 pub const LACKS_SPACE: &str = "cannot be rebuilt or moved until there is more free space";

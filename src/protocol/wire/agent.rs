@@ -41,6 +41,9 @@ pub enum Request {
     /// The machine is shutting down, and its mounts have ended. For administrators. Answered by
     /// [`Response::Peers`].
     Unmounted,
+    /// Ask whether [`Self::Unmounted`] has arrived. For monitors, agents and clients. Answered by
+    /// [`Response::HasUnmounted`].
+    HasUnmounted,
 }
 
 /// An agent's reply to a [`Request`].
@@ -58,6 +61,7 @@ pub enum Response {
     IsUnmounting(bool),
     /// The `host:port` of the cluster's other agents.
     Peers(BTreeSet<String>),
+    HasUnmounted(bool),
 }
 
 /// The result of a [`Request::Restart`].

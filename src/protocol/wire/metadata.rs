@@ -206,6 +206,26 @@ pub enum Request {
     /// [`Request::Renew`], with the seconds by which the client's clock is ahead of the leader's.
     /// Answered by [`Response::TimedRenewed`].
     TimedRenew { renew: Renew, skew_s: i64 },
+    /// Wait until a second place has all changes so far (see [`Response::Uncopied`]), or until no
+    /// such place answers. Answered by [`Response::Done`].
+    AwaitCopy,
+    /// The session's mount continues the mount that had the `earlier` session, whose process has
+    /// ended. It may then use that mount's replies, inode numbers and lock history. Answered by
+    /// [`Response::Done`].
+    Succeed { session: SessionId, earlier: SessionId },
+    /// Sent every few seconds while there is something to say. Answered by [`Response::Done`].
+    MountTroubles { session: SessionId, troubles: MountTroubles },
+}
+
+/// What `okapifs status` must say about a mount's machine.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
+pub struct MountTroubles {
+    /// The number of files with parked changes.
+    pub parked: u64,
+    /// Their directory, or the empty string for the default one.
+    pub parked_in: String,
+    /// True if sync(2) does not reach the mount.
+    pub lacks_sentinel: bool,
 }
 
 /// A mount's new process continues the session of the process that it has replaced. The session
@@ -288,6 +308,9 @@ pub enum Response {
     Agents(Vec<String>),
     /// [`Self::Renewed`], with the leader's time.
     TimedRenewed(Renewed, Timestamp),
+    /// A reply from the only voter, whose disk may be alone in having the changes that it shows. A
+    /// call that promises durability must send [`Request::AwaitCopy`] afterwards.
+    Uncopied(Box<Self>),
 }
 
 impl Response {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use procfs::FromRead;
 use procfs::process::{Io, Stat, StatFlags, Status};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 /// Returns the directory of a process or thread. `id` may be `self`.
 pub fn dir(id: impl Display) -> PathBuf {
@@ -37,6 +38,16 @@ pub fn is_exiting(stat: &Stat) -> bool {
     stat.flags & StatFlags::PF_EXITING.bits() != 0
 }
 
+pub fn is_kernel_thread(id: u32) -> bool {
+    stat(&dir(id)).is_some_and(|stat| stat.flags & StatFlags::PF_KTHREAD.bits() != 0)
+}
+
+/// Returns the path of a process's cgroup (version 2), which begins with a slash.
+pub fn cgroup(id: impl Display) -> Option<String> {
+    let all = fs::read_to_string(dir(id).join("cgroup")).ok()?;
+    all.lines().find_map(|line| line.strip_prefix("0::")).map(str::to_owned)
+}
+
 pub fn status(id: impl Display) -> Option<Status> {
     read(&dir(id).join("status"))
 }
@@ -59,6 +70,23 @@ pub fn mapped_for_writing(id: impl Display, device: &str) -> Option<Vec<u64>> {
     };
     let maps = fs::read(dir(id).join("maps")).ok()?;
     Some(String::from_utf8_lossy(&maps).lines().filter_map(inode).collect())
+}
+
+/// Returns the inode numbers of the files on `device` (`MAJOR:MINOR`) that a process has open. It
+/// asks no filesystem, so a mount may call it for its own files.
+pub fn open_files(id: impl Display, device: &str) -> Option<Vec<u64>> {
+    let inode = |entry: fs::DirEntry| {
+        let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
+        let file = statx(CWD, entry.path(), flags, StatxFlags::INO).ok()?;
+        (format!("{}:{}", file.stx_dev_major, file.stx_dev_minor) == device).then_some(file.stx_ino)
+    };
+    Some(fs::read_dir(dir(id).join("fd")).ok()?.flatten().filter_map(inode).collect())
+}
+
+/// Returns the process of a thread, and then its ancestors.
+pub fn lineage(thread: u32) -> Vec<u32> {
+    let all = std::iter::successors(status(thread), |child| status(child.ppid));
+    all.map(|process| process.tgid.cast_unsigned()).collect()
 }
 
 /// Returns the bit of a signal in the sets of a [`Status`].

@@ -34,8 +34,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before a retry after a disk error.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// How long the monitors may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the monitors may be without a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// A timeout closes the connection, and a request that a sole voter holds is nearly always in flight
+/// when this process is paused. So the heartbeats are left to notice a silent monitor.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maintains a backup on `disk` whenever the leader wants one there. Runs until the future is
 /// dropped.
@@ -79,8 +82,10 @@ impl Custodian {
         // Untrusted or unreachable monitors are not logged here, because the membership task
         // reports them.
         let Some(request) = self.request(&backup) else { return Ok(POLL_INTERVAL) };
-        let answer = self.monitors.ask(&request, ANSWER_TIMEOUT, ANSWER_TIMEOUT).await;
-        let Ok(Response::Backup(turn)) = answer else { return Ok(IDLE_POLL_INTERVAL) };
+        let answer = self.monitors.ask(&request, ANSWER_TIMEOUT, LEADER_TIMEOUT).await;
+        let Ok(Response::Backup(turn)) = answer else {
+            return Ok(if backup.lock().is_holder() { POLL_INTERVAL } else { IDLE_POLL_INTERVAL });
+        };
         let (recovery, shared) = (self.shared.followed(), Arc::clone(&self.shared));
         in_background(move || {
             let mut backup = backup.lock();
@@ -91,20 +96,15 @@ impl Custodian {
             // A reply holds only one part, so more may be waiting.
             let has_more = matches!(turn, Turn::First(_) | Turn::Next(_));
             backup.take(turn)?;
-            Ok(match backup.is_holder() {
-                // Pause for as long as this part took, to leave time for other work. A copy is
-                // long, so it yields more to clients. Changes cannot, because they must keep up
-                // with the writers.
-                _ if has_more => {
-                    let worked = clock.monotonic() - since;
-                    if backup.is_copying() {
-                        worked.max(throttle.rest_after(worked))
-                    } else {
-                        worked
-                    }
-                }
-                true => POLL_INTERVAL,
-                false => IDLE_POLL_INTERVAL,
+            let took = clock.monotonic() - since;
+            Ok(match (has_more, backup.is_holder()) {
+                // A copy is long, so it yields to clients. Changes cannot, because they must keep
+                // up with the writers, and an fsync may be waiting for the next ones.
+                (true, _) if backup.is_copying() => took.max(throttle.rest_after(took)),
+                (true, _) => Duration::ZERO,
+                // A sole voter holds the request until it has changes.
+                (false, true) => POLL_INTERVAL.saturating_sub(took),
+                (false, false) => IDLE_POLL_INTERVAL,
             })
         })
         .await

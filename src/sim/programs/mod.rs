@@ -384,19 +384,9 @@ pub(super) fn content(write: u64, range: std::ops::Range<usize>) -> Bytes {
 
 /// Fails the run unless a mount has parked the parts of this content that the file lacks. The mount
 /// parks each refused stripe separately.
-fn must_be_parked(history: &History<'_>, ino: Ino, content: &[u8], mut found: Vec<u8>) {
+fn must_be_parked(history: &History<'_>, ino: Ino, content: &[u8], found: Vec<u8>) {
+    let mut found = history.cluster.with_parked(ino, found);
     found.resize(content.len(), 0);
-    for number in 0.. {
-        let path = history.cluster.dir.run().join(format!("parked/inode-{ino}-{number}"));
-        let Ok(ranges) = std::fs::read_to_string(path.with_extension("ranges")) else { break };
-        let parked = std::fs::read(&path).expect("the ranges belong to a parked file");
-        for line in ranges.lines() {
-            let (offset, length) = line.split_once(' ').expect("a line has two numbers");
-            let [offset, length]: [usize; 2] = [offset, length].map(|it| it.parse().unwrap());
-            let range = offset..content.len().min(offset + length);
-            found[range.clone()].copy_from_slice(&parked[range]);
-        }
-    }
     if found != content {
         let why = format_args!("the data of inode {ino} is neither in its file nor parked");
         history.fail(Checker::Content, history.now(), why);

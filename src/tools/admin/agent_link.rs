@@ -80,6 +80,14 @@ impl AgentLink {
         }
     }
 
+    /// Returns true if the agent's machine is shutting down, and its mounts have ended.
+    pub async fn has_unmounted(&self) -> anyhow::Result<bool> {
+        match self.ask(&Request::HasUnmounted, ANSWER_TIMEOUT).await? {
+            Response::HasUnmounted(answer) => Ok(answer),
+            _ => Err(unexpected()),
+        }
+    }
+
     /// Tells the agent that its machine's mounts have ended. Returns the other agents' addresses.
     pub async fn report_unmounted(&self) -> anyhow::Result<BTreeSet<String>> {
         match self.ask(&Request::Unmounted, ANSWER_TIMEOUT).await? {

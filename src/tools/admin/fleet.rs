@@ -11,8 +11,8 @@ use super::{Admin, payload, summary, tables};
 use okapifs_protocol::types::timing::SUSPECT_TIMEOUT;
 use okapifs_protocol::types::{DiskRoom, Health, MonitorRole, ServerId, ServerState};
 use okapifs_protocol::wire::admin::{
-    DISK_ERRORS, NEW_LEADER, Outlook, Overview, Request, Response, SERVER_UNREACHABLE,
-    ServerStatus, Status, reason_key,
+    DISK_ERRORS, NEW_LEADER, NO_SENTINEL, ONE_COPY, Outlook, Overview, Request, Response,
+    SERVER_UNREACHABLE, ServerStatus, Status, reason_key, reason_kind,
 };
 use okapifs_protocol::wire::machines::{ID_PREFIX, Liveness, Machine};
 use okapifs_protocol::wire::registry::Registry;
@@ -41,10 +41,27 @@ impl Disks {
     }
 }
 
+/// Returns the sentence for a key that has no reason.
+fn note(key: &str) -> Option<String> {
+    match reason_kind(key)? {
+        ONE_COPY => Some(
+            "the metadata has one copy of its last ten seconds, until a server runs on another disk"
+                .to_owned(),
+        ),
+        NO_SENTINEL => Some(format!(
+            "sync(2) does not reach a mount on {}: its log says why; use `okapifs sync` there",
+            key.splitn(3, ' ').last()?.trim_matches('"')
+        )),
+        _ => None,
+    }
+}
+
 pub struct Fleet {
     pub status: Status,
     /// See [`Overview::reason_keys`].
     pub reason_keys: BTreeSet<String>,
+    /// Sentences about limits that do not make the cluster unhealthy.
+    pub notes: Vec<String>,
     pub(super) registry: Registry,
     /// The ID of the machine that runs this command.
     pub own_id: String,
@@ -62,10 +79,12 @@ impl Fleet {
 
     pub async fn of(admin: &Admin) -> anyhow::Result<Self> {
         let request = Request::Overview { node: node().context("this machine has no id")?.id };
-        let Overview { status, reason_keys, registry } =
+        let Overview { status, mut reason_keys, registry } =
             *payload!(admin.ask(&request).await?, Response::Overview)?;
         let own_id = admin.client_name().to_owned();
-        Ok(Self { status, reason_keys, registry, own_id })
+        let of_notes = reason_keys.extract_if(.., |key| note(key).is_some());
+        let notes = of_notes.filter_map(|key| note(&key)).collect();
+        Ok(Self { status, reason_keys, notes, registry, own_id })
     }
 
     /// Like [`Self::of`], for commands that choose between live and dead members. A new leader shows

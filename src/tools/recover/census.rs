@@ -41,6 +41,8 @@ pub struct Census {
     pub(super) reports: Vec<Report>,
     /// The notices of all recoveries and attempts that are known.
     pub(super) notices: Vec<SignedNotice>,
+    /// The local monitors that have stopped because they had forgotten changes.
+    pub(super) rolled_back: BTreeSet<String>,
     /// Whether a state was left out because it lacks what a recovery needs.
     pub(super) has_outdated: bool,
     /// Every address at which a member may be.
@@ -108,6 +110,16 @@ impl Source {
         }
     }
 
+    /// Returns the index of the last entry that is known to be committed.
+    pub(super) fn committed(&self) -> u64 {
+        match self.place {
+            // Its roster includes the entries of its log, which need not be committed.
+            Place::LocalMonitor(_) => 0,
+            _ if self.origin().recovery != self.group() => 0,
+            _ => offline::applied(&self.roster).map_or(0, |applied| applied.index),
+        }
+    }
+
     /// Returns the number of the last change if this source is a server's backup.
     pub fn backup_state(&self) -> Option<OpSeq> {
         matches!(self.place, Place::LocalBackup { .. } | Place::RemoteBackup { .. })
@@ -129,6 +141,9 @@ impl Census {
         let mut census = Self { notices: site.notices.clone(), ..Self::default() };
         census.addresses.extend(site.addresses.iter().cloned());
         for monitor in &site.monitors {
+            if okapifs_monitor::is_outdated(&monitor.home).is_ok_and(|is_outdated| is_outdated) {
+                census.rolled_back.insert(monitor.name.clone());
+            }
             match report_of_monitor(monitor, &site.open_store).await {
                 Ok(report) => census.add(report, &Way::Monitor(monitor.clone()))?,
                 Err(why) => census

@@ -192,7 +192,8 @@ fn refuse_with_majority(census: &Census) -> Result<(), RecoverError> {
         }
         let voters = certain_voters(&monitor.roster)?;
         let is_intact = |name: &str| {
-            monitors().any(|other| other.name == name && other.group() == monitor.group())
+            !census.rolled_back.contains(name)
+                && monitors().any(|other| other.name == name && other.group() == monitor.group())
         };
         let members = query::monitors(&monitor.roster)?.into_iter();
         let intact =
@@ -235,7 +236,10 @@ fn newest(census: &Census) -> Result<&Source, RecoverError> {
             Place::LocalBackup { .. } => 2,
             Place::LocalMonitor(_) => 3,
         };
-        (source.origin().position, nearness)
+        // A monitor that was rolled back may have reached a later term with a shorter log.
+        let mut rivals = census.sources.iter().filter(|other| past(other) == past(source));
+        let position = source.origin().position;
+        (rivals.all(|other| other.committed() <= position.index), position, nearness)
     };
     let mut pasts = BTreeMap::new();
     for source in census.sources.iter().filter(|source| !is_ancestor(source)) {

@@ -24,6 +24,7 @@ pub(crate) mod load;
 pub(crate) mod mounts;
 pub(crate) mod net;
 pub(crate) mod nodes;
+pub(crate) mod parked;
 pub(crate) mod programs;
 pub(crate) mod record;
 pub(crate) mod releases;

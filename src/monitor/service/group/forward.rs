@@ -302,6 +302,9 @@ fn gives_back(request: &Call) -> bool {
         | Call::Compaction
         | Call::Inventory(_)
         | Call::Backup(_)
+        | Call::AwaitCopy
+        | Call::Succeed { .. }
+        | Call::MountTroubles { .. }
         | Call::Admin(_)
         | Call::AdminOnce { .. }
         | Call::RenewCertificate { .. }

@@ -301,6 +301,7 @@ async fn ask_all(peers: &Peers, addresses: &[String], request: &Request) -> Verd
 pub(crate) fn ended(why: Expulsion, peers: &Peers, config: &Config) -> RunError {
     match why {
         Expulsion::Refused(why) => RunError::Refused(why),
+        Expulsion::Outdated => RunError::Outdated,
         Expulsion::Retired(successor) => RunError::Retired { successor, dir: config.dir.clone() },
         Expulsion::Removed(by) => {
             RunError::Removed { name: peers.name.clone(), by, dir: config.dir.clone() }

@@ -70,6 +70,8 @@ pub(crate) enum Expulsion {
     Retired(String),
     /// The other monitors refuse it, with this message.
     Refused(String),
+    /// It is the only voter, and has forgotten changes that another member has seen.
+    Outdated,
 }
 
 /// Selects one of the two connections to a peer, by the size of the message.

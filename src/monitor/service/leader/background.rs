@@ -85,6 +85,7 @@ async fn keep_time(leader: &Leadership) {
     loop {
         ticks.tick().await;
         look_at_room(leader);
+        leader.check_learners();
         look_at_volumes(leader);
         leader.expire_lock_waiters();
         leader.member.machine.recording.lock().take_if(|it| it.is_idle(leader.clock.monotonic()));

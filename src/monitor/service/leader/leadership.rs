@@ -21,6 +21,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 
+use super::sole_voter;
 use super::state::State;
 use super::wait_queues::WaitQueues;
 use crate::backup::Recorder;
@@ -70,6 +71,8 @@ pub(crate) struct Leadership {
     pub(crate) walk_wanted: Notify,
     /// Wakes those callers when a walk has ended.
     pub(crate) walk_ended: Notify,
+    /// Signals that a backup has advanced, or that a later state is wanted in the backups.
+    pub(crate) backups_changed: watch::Sender<()>,
     /// Logs the callers that name a session or server which they do not own.
     pub(crate) refusals: LimitedLog,
     /// Held while a server's duty changes, so that each change's check sees the previous change.
@@ -83,7 +86,7 @@ pub(crate) struct Leadership {
     pub(crate) inquiries: Mutex<HashMap<u64, mpsc::Sender<(SessionId, Usage)>>>,
     /// The level when a server last disconnected, and when that level's rise was noticed.
     last_level: Mutex<(u32, Option<Duration>)>,
-    consensus: Arc<Consensus>,
+    pub(super) consensus: Arc<Consensus>,
     over: watch::Sender<bool>,
 }
 
@@ -97,7 +100,11 @@ impl Leadership {
         consensus: Arc<Consensus>,
     ) -> Result<Self, StoreError> {
         let store = Arc::clone(&recorder) as Arc<dyn Store>;
-        let state = Mutex::new(State::for_new_leader(&*store, term, clock.monotonic())?);
+        let mut state = State::for_new_leader(&*store, term, clock.monotonic())?;
+        for (server, _) in query::servers(&*store)? {
+            let distance = sole_voter::distance(&*store, &member, server)?;
+            state.places.presume(server, distance, clock.monotonic());
+        }
         let is_read_only = query::recovery(&*store)?.is_some_and(|recovery| !recovery.is_open);
         Ok(Self {
             last_level: Mutex::new((query::level(&*store)?, None)),
@@ -107,7 +114,7 @@ impl Leadership {
             store,
             recorder,
             clock,
-            state,
+            state: Mutex::new(state),
             changed: WaitQueues::default(),
             orphaned: Notify::new(),
             deletes: AtomicBool::default(),
@@ -118,6 +125,7 @@ impl Leadership {
             ping_wanted: Notify::new(),
             walk_wanted: Notify::new(),
             walk_ended: Notify::new(),
+            backups_changed: watch::Sender::default(),
             refusals: LimitedLog::default(),
             duties: tokio::sync::Mutex::default(),
             new_volume: tokio::sync::RwLock::default(),

@@ -14,6 +14,7 @@
 //! | [`background`] | periodic tasks: evictions, freeing |
 //! | [`agents`], [`standby`] | nodes, and replacing lost monitors |
 //! | [`courtesy`] | forgetting the locks that no mount will reclaim |
+//! | [`sole_voter`] | a second copy of the changes while no other monitor votes |
 //! | [`events`] | the event log |
 //! | [`snapshots`] | creating and deleting snapshots of volumes |
 //! | [`freeing`] | freeing removed files and the data of deleted snapshots |
@@ -35,6 +36,7 @@ mod protection;
 mod room;
 mod serve;
 mod snapshots;
+mod sole_voter;
 mod standby;
 pub(crate) mod state;
 mod storage;

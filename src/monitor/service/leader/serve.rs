@@ -14,7 +14,15 @@ impl Leadership {
     /// Answers an encoded call with an encoded reply. Refuses the call as soon as the leadership
     /// ends.
     pub(crate) async fn serve(self: &Arc<Self>, caller: &Origin, call: &[u8]) -> Vec<u8> {
-        let answering = async { self.answer(caller, understood(call)?).await };
+        let answering = async {
+            let request = understood(call)?;
+            let shows_changes = shows_changes(&request);
+            let response = self.answer(caller, request).await?;
+            Ok(match shows_changes && self.has_second_place()? {
+                true => Response::Uncopied(Box::new(response)),
+                false => response,
+            })
+        };
         encoded(self.while_it_lasts(answering).await)
     }
 
@@ -47,6 +55,9 @@ impl Leadership {
     ) -> Result<Response, Refusal> {
         authorize(caller.identity().role, &request)?;
         self.check_not_revoked(caller.identity(), &request)?;
+        if matches!(request, Request::Mutate { .. } | Request::Chain { .. }) {
+            self.wait_for_followers().await?;
+        }
         match request {
             Request::OpenSession { client, nonce } => {
                 self.open_session(caller, client, nonce, None).await
@@ -60,6 +71,10 @@ impl Leadership {
             }
             Request::CloseSession(session) => self.close_own_session(caller, session).await,
             Request::TakeOver(take_over) => self.take_over(caller, take_over).await,
+            Request::Succeed { session, earlier } => self.succeed(caller, session, earlier).await,
+            Request::MountTroubles { session, troubles } => {
+                self.note_troubles(caller, session, troubles).await
+            }
             Request::Renew(renew) => self.renew(caller, &renew).await.map(Response::Renewed),
             Request::TimedRenew { renew, skew_s } => {
                 let renewed = self.renew(caller, &renew).await?;
@@ -128,6 +143,7 @@ impl Leadership {
             }
             Request::Inventory(inventory) => self.inventory(caller, inventory).await,
             Request::Backup(ask) => self.back_up(caller, ask).await,
+            Request::AwaitCopy => self.await_copy().await.map(|()| Response::Done),
             Request::Admin(request) => {
                 self.administer(caller, None, request).await.map(Response::Admin)
             }
@@ -166,6 +182,21 @@ impl Leadership {
 
 fn understood(call: &[u8]) -> Result<Request, Refusal> {
     decode(call).map_err(|error| Refusal::Malformed(error.to_string()))
+}
+
+/// Returns true if a program's fsync may rely on the reply to this request. An attachment stands
+/// for the replies that a mount's previous process got.
+fn shows_changes(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Mutate { .. }
+            | Request::Chain { .. }
+            | Request::RenameAfter { .. }
+            | Request::Query { .. }
+            | Request::OldReplies { .. }
+            | Request::Attach(_)
+            | Request::Reattach { .. }
+    )
 }
 
 fn encoded(answer: Result<Response, Refusal>) -> Vec<u8> {

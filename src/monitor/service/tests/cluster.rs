@@ -98,6 +98,7 @@ impl Cluster {
         };
         Config {
             dir: host.dir.clone(),
+            device: String::new(),
             listen: host.address(0).to_string(),
             id: before.id,
             monitors: addresses.map(|address| address.to_string()).collect(),

@@ -140,7 +140,10 @@ impl Peer {
 
 async fn ask(connection: Connection, header: Vec<u8>) -> Response {
     let (answer, _) = connection.call(header, Vec::new(), LONG).await.expect("an answer");
-    decode(&answer).unwrap()
+    match decode(&answer).unwrap() {
+        Response::Uncopied(response) => *response,
+        response => response,
+    }
 }
 
 /// A client with a session.

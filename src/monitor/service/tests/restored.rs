@@ -9,9 +9,10 @@ const FIRST: OpSeq = OpSeq(2 << 44);
 #[test]
 fn a_session_that_leased_ids_before_the_restore_was_noticed_is_closed() {
     simulate(async || {
-        let (cluster, at) = Cluster::new().started().await;
-        let servers = servers(&cluster, &at).await;
-        let mut client = Client::open(&cluster, &at).await;
+        let group = Monitors::start(3).await;
+        let (cluster, at) = (&group.cluster, &group.running[group.settle().await]);
+        let servers = servers(cluster, at).await;
+        let mut client = Client::open(cluster, at).await;
         let file = client.create(b"file").await;
         let witnessed = Witnessed { state: OpSeq(FIRST.0 - 1000), ..Witnessed::default() };
         let (peer, ..) = &servers[0];
@@ -25,10 +26,23 @@ fn a_session_that_leased_ids_before_the_restore_was_noticed_is_closed() {
             assert!(since.elapsed() < LONG, "the old session goes on");
             sleep(Duration::from_millis(20)).await;
         }
-        let mut client = Client::open(&cluster, &at).await;
+        let mut client = Client::open(cluster, at).await;
         assert_eq!((client.inodes.start, client.stripes.start), (FIRST.0, FIRST.0));
         assert!(client.mutate(Op::Acquire { ino: file }).await.is_ok(), "nobody holds it any more");
-        at.stop().await;
+    });
+}
+
+#[test]
+fn a_sole_voter_that_has_forgotten_changes_stops_for_good() {
+    simulate(async || {
+        let (cluster, at) = Cluster::new().started().await;
+        let servers = servers(&cluster, &at).await;
+        let witnessed = Witnessed { state: OpSeq(FIRST.0 - 1000), ..Witnessed::default() };
+        let request = encode(&Request::Register(register("a", witnessed)));
+        drop(servers[0].0.connection.call(request, Vec::new(), LONG).await);
+        assert!(at.exited().await.unwrap_err().contains("run `okapifs recover`"));
+        let again = cluster.hosts[0].start(cluster.config(0)).await;
+        assert!(again.err().unwrap().contains("run `okapifs recover`"));
     });
 }
 

@@ -19,6 +19,7 @@
 //! SIV has no nonce, and reveals only whether two values in the same place are equal.
 
 pub mod names;
+pub mod parking;
 pub mod stripe;
 
 use data_encoding::HEXLOWER_PERMISSIVE as HEX;

@@ -288,7 +288,7 @@ impl Client<'_> {
 
     /// Returns the data that the client has parked for a file.
     pub(super) fn parked(&self, ino: Ino) -> Vec<u8> {
-        std::fs::read(self.cluster.dir.run().join(format!("parked/inode-{ino}-0"))).unwrap()
+        self.cluster.with_parked(ino, Vec::new())
     }
 
     /// Ends the client's session. The client learns of that with its next request.

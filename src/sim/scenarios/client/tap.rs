@@ -125,6 +125,10 @@ impl Monitors for Tap {
         .boxed()
     }
 
+    fn await_copy(&self) -> BoxFuture<'_, ()> {
+        self.link().await_copy()
+    }
+
     fn level(&self) -> u32 {
         self.link().level()
     }

@@ -106,12 +106,13 @@ fn a_crash_during_fsync_keeps_synced_files_and_leaks_nothing() {
     });
 }
 
-/// The monitor forgets files while servers and mounts keep running. It must not reuse their stripe
+/// The monitors forget files while servers and mounts keep running. They must not reuse their stripe
 /// IDs, and the servers must keep their shards until an administrator agrees.
 #[test]
-fn a_monitor_restored_from_an_old_backup_deletes_nothing() {
-    scenario(Shape::SMALL, async |cluster| {
-        let (admin, monitor) = (&cluster.admin, cluster.host("monitor-1"));
+fn monitors_restored_from_an_old_backup_delete_nothing() {
+    scenario(Shape { monitors: 3, ..Shape::SMALL }, async |cluster| {
+        let (admin, monitors) = (&cluster.admin, Vec::from_iter(cluster.of_role("monitor")));
+        super::wait_until_all_vote(cluster).await;
         for name in ["old", "grows"] {
             Files::on(cluster, 1).fill(name, MIB).await;
         }
@@ -119,9 +120,7 @@ fn a_monitor_restored_from_an_old_backup_deletes_nothing() {
             mount.call(|fs| async move { fs.shutdown().await }).await;
         }
         cluster.hosts.iter().for_each(|host| host.begin_outage());
-        let store = monitor.state.lock().store.after_crash(&SystemRandom).unwrap();
-        let mut disks = monitor.machine.hardware.lock().disks.clone();
-        disks.values_mut().for_each(|disk| *disk = disk.copy());
+        let copies = Vec::from_iter(monitors.iter().map(|monitor| monitor.copy_disks()));
         cluster.hosts.iter().for_each(|host| host.end_outage());
         wait_until_healthy(cluster).await;
 
@@ -140,10 +139,11 @@ fn a_monitor_restored_from_an_old_backup_deletes_nothing() {
         wait_for_status(cluster, "the usage is known", |now| used_bytes(now) >= with_parity(4))
             .await;
 
-        monitor.begin_outage();
-        monitor.state.lock().store = store.into();
-        monitor.machine.hardware.lock().disks = disks;
-        monitor.end_outage();
+        monitors.iter().for_each(|monitor| monitor.begin_outage());
+        for (monitor, copy) in monitors.iter().zip(copies) {
+            monitor.roll_back(copy);
+            monitor.end_outage();
+        }
 
         let deleting = |status: &Status| status.servers.iter().filter(|one| one.deletes).count();
         wait_for_status(cluster, "no server deletes", |status| deleting(status) == 0).await;

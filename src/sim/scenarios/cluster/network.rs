@@ -171,8 +171,7 @@ fn an_evicted_mount_reads_no_stale_data_and_overwrites_nothing() {
         assert_eq!(other.read("changed").await.unwrap(), b"others");
         assert_eq!(other.read("unchanged").await.unwrap(), b"cutoff");
         let ino = other.stat("changed").await.unwrap().ino;
-        let parked = cluster.dir.run().join(format!("parked/inode-{ino}-0"));
-        assert_eq!(std::fs::read(parked).unwrap(), b"cutoff");
+        assert_eq!(cluster.with_parked(ino, Vec::new()), b"cutoff");
 
         // No other mount uses the workload's files, so a second eviction costs it nothing.
         let cut = Fault::new(Kind::Cut, &["mount-1"]);

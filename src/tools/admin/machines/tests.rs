@@ -19,6 +19,7 @@ fn join(fleet: &mut Fleet, at: u8, id: &str) {
 
 fn three_machines() -> Fleet {
     let mut fleet = Fleet {
+        notes: Vec::new(),
         status: cluster(0),
         reason_keys: BTreeSet::new(),
         registry: Registry::default(),

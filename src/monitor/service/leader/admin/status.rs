@@ -20,7 +20,7 @@ use okapifs_protocol::types::{
 use okapifs_protocol::wire::admin::{
     ClientStatus, MonitorStatus, Overview, RiseStatus, ServerStatus, Status, StatusWidth,
 };
-use okapifs_protocol::wire::metadata::Refusal;
+use okapifs_protocol::wire::metadata::{MountTroubles, Refusal};
 use okapifs_protocol::wire::servers::Usage;
 
 /// A monitor that has not answered the leader for this long is suspect.
@@ -121,6 +121,7 @@ impl Leadership {
             volumes: self.volumes_status(!members.servers.is_empty())?,
             monitors_lack_key: self.lacks_master_key(),
             monitors_lack_room: self.member.short_of_room.load(Ordering::Relaxed),
+            has_one_copy: self.needs_second_place()? && !self.has_second_place()?,
             backups,
             stalls,
             paused_rewrites,
@@ -133,8 +134,17 @@ impl Leadership {
             recovery: query::recovery(&*self.store)?,
             missing_subtrees: subtrees::missing(&*self.store)?,
             skews: self.skews()?,
+            mount_troubles: self.mount_troubles()?,
             ..members
         })
+    }
+
+    fn mount_troubles(&self) -> Result<Vec<(String, MountTroubles)>, Refusal> {
+        let (troubled, mut by_host) = (self.state.lock().sessions.troubled(), Vec::new());
+        for (id, troubles) in troubled {
+            by_host.extend(query::session(&*self.store, id)?.map(|it| (it.client.host, troubles)));
+        }
+        Ok(by_host)
     }
 
     fn skews(&self) -> Result<BTreeMap<String, i64>, Refusal> {

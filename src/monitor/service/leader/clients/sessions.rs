@@ -15,14 +15,15 @@ use crate::service::leader::state::sessions::{Renewal, Wanted};
 use crate::service::leader::{Leadership, State};
 use crate::service::origin::Origin;
 use crate::store::StoreError;
+use okapifs_protocol::types::level::PARKING_LEVEL;
 use okapifs_protocol::types::limits::NAME_MAX;
 use okapifs_protocol::types::timing::GRANT_TERM;
 use okapifs_protocol::types::{Ino, LeaseStamp, SessionId, Slot, SlotSeq, VolumeId};
 use okapifs_protocol::wire::claims::Hold;
 use okapifs_protocol::wire::leases::GiveBack;
 use okapifs_protocol::wire::metadata::{
-    Attach, ClientInfo, PINS_MAX, Refusal, Renew, Renewed, Response, SessionEntry, SessionOpened,
-    TakeOver,
+    Attach, ClientInfo, MountTroubles, PINS_MAX, Refusal, Renew, Renewed, Response, SessionEntry,
+    SessionOpened, TakeOver,
 };
 use okapifs_runtime::{sometimes, task};
 
@@ -278,6 +279,40 @@ impl Leadership {
         self.state.lock().sessions.progressed(session, self.clock.monotonic());
         self.forget_lock_waits(session);
         self.changed.wake_all();
+        Ok(Response::Done)
+    }
+
+    /// Lets a mount continue an earlier one, whose parked journal it is about to replay.
+    pub(crate) async fn succeed(
+        &self,
+        caller: &Origin,
+        session: SessionId,
+        earlier: SessionId,
+    ) -> Result<Response, Refusal> {
+        self.check_attached(caller, session).await?;
+        if query::level(&*self.store)? < PARKING_LEVEL {
+            return Err(Refusal::Malformed("the cluster's upgrade is not finished".to_owned()));
+        }
+        if let Some(record) = query::session(&*self.store, earlier)? {
+            self.evict_dead(caller, earlier, &record.client.node).await?;
+        }
+        match self.submit(Action::Succeed { session, earlier }).await? {
+            Outcome::NoSession => Err(Refusal::SessionClosed),
+            _ => Ok(Response::Done),
+        }
+    }
+
+    pub(crate) async fn note_troubles(
+        &self,
+        caller: &Origin,
+        session: SessionId,
+        troubles: MountTroubles,
+    ) -> Result<Response, Refusal> {
+        self.check_attached(caller, session).await?;
+        if troubles.parked_in.len() > CLIENT_TEXT_MAX {
+            return Err(Refusal::Malformed("the directory's name is too long".to_owned()));
+        }
+        self.state.lock().sessions.note_troubles(session, troubles);
         Ok(Response::Done)
     }
 

@@ -40,6 +40,8 @@ pub(crate) struct Backups {
     holders: BTreeMap<ServerId, Option<Duration>>,
     /// The state that each custodian with a complete backup has synced, and when it said so.
     synced: BTreeMap<ServerId, (OpSeq, Duration)>,
+    /// The servers that can be the second place of a sole voter.
+    apart: BTreeSet<ServerId>,
     /// When a custodian last worked on a new copy.
     copied: Duration,
     /// The latest state that a deletion or a command needs the backups to have.
@@ -63,6 +65,7 @@ impl Backups {
             begun: now,
             holders: BTreeMap::new(),
             synced: BTreeMap::new(),
+            apart: BTreeSet::new(),
             copied: now,
             wanted: OpSeq(0),
             uncovered: None,
@@ -93,10 +96,24 @@ impl Backups {
         self.wanted
     }
 
+    /// Asks for that state in the backups. Returns true if that is news.
+    pub(crate) fn want(&mut self, state: OpSeq) -> bool {
+        let is_new = state > self.wanted;
+        self.wanted = self.wanted.max(state);
+        is_new
+    }
+
+    pub(crate) fn set_apart(&mut self, server: ServerId, is_apart: bool) {
+        match is_apart {
+            true => self.apart.insert(server),
+            false => self.apart.remove(&server),
+        };
+    }
+
     /// Returns true if the backups have that state, or if there are none. Otherwise they get it
     /// soon.
     pub(crate) fn have(&mut self, state: OpSeq, now: Duration) -> bool {
-        self.wanted = self.wanted.max(state);
+        self.want(state);
         self.covered(now) >= Some(state)
             || (self.holders.is_empty() && now >= self.begun + SETTLE_TIME)
     }
@@ -108,7 +125,7 @@ impl Backups {
         if covered >= Some(order) {
             return true;
         }
-        self.wanted = self.wanted.max(order);
+        self.want(order);
         let is_copying = now < self.copied + COPY_TIMEOUT && self.age(now) < AGE_MAX;
         if !is_short && (covered.is_some() || is_copying) {
             return false;
@@ -157,11 +174,13 @@ impl Backups {
         }
     }
 
-    /// Chooses at most one server per failure domain, preferring servers that already have a
-    /// backup.
+    /// Chooses at most one server per failure domain, preferring those that a sole voter needs, and
+    /// then those that already have a backup.
     fn custodians(&self, present: &[(ServerId, &str)], copies: usize) -> BTreeSet<ServerId> {
         let mut candidates = present.to_vec();
-        candidates.sort_by_key(|(server, _)| (!self.holders.contains_key(server), *server));
+        candidates.sort_by_key(|(server, _)| {
+            (!self.apart.contains(server), !self.holders.contains_key(server), *server)
+        });
         let mut domains = BTreeSet::new();
         let custodians = candidates.into_iter().filter(|(_, domain)| domains.insert(*domain));
         custodians.map(|(server, _)| server).take(copies).collect()

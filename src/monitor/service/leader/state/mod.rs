@@ -14,6 +14,7 @@ pub(crate) mod loads;
 pub(crate) mod lock_checks;
 pub(crate) mod lock_queues;
 pub(crate) mod pins;
+pub(crate) mod places;
 pub(crate) mod policy;
 pub(crate) mod rebuild;
 pub(crate) mod released_claims;
@@ -41,6 +42,7 @@ use self::loads::Loads;
 use self::lock_checks::LockChecks;
 use self::lock_queues::LockQueues;
 use self::pins::Pins;
+use self::places::Places;
 use self::policy::Restriction;
 use self::rebuild::Plan;
 use self::released_claims::ReleasedClaims;
@@ -76,6 +78,7 @@ pub(crate) struct State {
     pub(crate) replacements: Replacements,
     pub(crate) agents: Agents,
     pub(crate) backups: Backups,
+    pub(crate) places: Places,
     pub(crate) deletions: Deletions,
     pub(crate) compaction: Compaction,
     pub(crate) snapshot_reads: SnapshotReads,
@@ -144,6 +147,7 @@ impl State {
             replacements: Replacements::default(),
             agents: Agents::new(now),
             backups: Backups::new(now),
+            places: Places::default(),
             deletions: Deletions::default(),
             compaction: Compaction::default(),
             snapshot_reads: SnapshotReads::new(now),

@@ -40,6 +40,7 @@ use okapifs_protocol::types::timing::{
     POSTPONEMENT_MAX, RECALL_TIMEOUT, SESSION_TIMEOUT, SHARED_TIMEOUT,
 };
 use okapifs_protocol::types::{Ino, LeaseStamp, SessionId, VolumeId};
+use okapifs_protocol::wire::metadata::MountTroubles;
 
 /// A new leader gives live mounts at least this long to attach, even if all leases have lapsed.
 pub(crate) const GRACE_MIN: Duration = Duration::from_secs(1);
@@ -81,6 +82,7 @@ struct Live {
     progressed: Duration,
     /// The seconds by which its machine's clock is ahead of the leader's.
     skew_s: i64,
+    troubles: MountTroubles,
     /// When it last committed data to each volume.
     committed: BTreeMap<VolumeId, Duration>,
     /// The inodes that the session was asked to release, and that calls are still waiting for.
@@ -242,6 +244,17 @@ impl Sessions {
         }
     }
 
+    pub(crate) fn note_troubles(&mut self, id: SessionId, troubles: MountTroubles) {
+        if let Some(live) = self.live.get_mut(&id) {
+            live.troubles = troubles;
+        }
+    }
+
+    pub(crate) fn troubled(&self) -> Vec<(SessionId, MountTroubles)> {
+        let all = self.live.iter().filter(|(_, live)| live.troubles != MountTroubles::default());
+        all.map(|(id, live)| (*id, live.troubles.clone())).collect()
+    }
+
     /// Returns the sessions whose clocks are wrong enough for a warning, with their skews.
     pub(crate) fn skewed(&self) -> Vec<(SessionId, i64)> {
         let all = self.live.iter().map(|(id, live)| (*id, live.skew_s));
@@ -401,6 +414,7 @@ impl Live {
             heard: now,
             progressed: now,
             skew_s: 0,
+            troubles: MountTroubles::default(),
             committed: BTreeMap::new(),
             recalled,
             is_awaited,

@@ -21,6 +21,9 @@ use okapifs_protocol::wire::shards::ShardId;
 /// The most bytes of text in a server's description.
 const DESCRIPTION_BYTES_MAX: usize = 8 << 10;
 
+/// See [`Leadership::wait_for_followers`].
+const FOLLOW_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+
 impl Leadership {
     pub(crate) async fn register(
         &self,
@@ -38,6 +41,7 @@ impl Leadership {
             register.witnessed = Witnessed::default();
         }
         log::info!("server {name} registers at {}", register.address);
+        self.check_witness(&name, &register.witnessed)?;
         let earlier = query::servers(&*self.store)?.into_iter().find(|(_, it)| it.name == name);
         if let Some(earlier) = &earlier {
             self.refuse_cloned_server(caller, earlier, &register).await?;
@@ -184,8 +188,25 @@ impl Leadership {
         }
         if query::recovery(&*self.store)?.is_some_and(|recovery| recovery.is_open) {
             self.is_read_only.store(false, Ordering::Relaxed);
+            self.changed.wake_all();
         }
         Ok(Response::Done)
+    }
+
+    /// Holds a change back while a recovered cluster is about to become writable. A server is up
+    /// one heartbeat before it reports that it follows the recovery.
+    pub(crate) async fn wait_for_followers(&self) -> Result<(), Refusal> {
+        if !self.is_read_only.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let is_settled = || {
+            let Some(recovery) = query::recovery(&*self.store)? else { return Ok(Some(())) };
+            let state = self.state.lock();
+            let is_coming = recovery.ahead.is_empty()
+                && state.servers.present().any(|(id, _)| recovery.awaited.contains(&id));
+            Ok((!self.is_read_only.load(Ordering::Relaxed) || !is_coming).then_some(()))
+        };
+        tokio::time::timeout(FOLLOW_TIMEOUT, self.wait_until(is_settled)).await.unwrap_or(Ok(()))
     }
 
     /// Stops counting lost shards that a server no longer needs, because their stripes were deleted

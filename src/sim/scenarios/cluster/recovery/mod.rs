@@ -5,6 +5,7 @@
 mod ledger;
 mod moves;
 mod operator;
+mod sole_voter;
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -87,7 +88,10 @@ fn unsaved_data_is_not_replayed_after_a_recovery() {
 /// Returns the cluster, the machines of its monitors, and spare machines.
 async fn start_with_spares(shape: Shape) -> (Cluster, Vec<Arc<Host>>, Vec<Arc<Host>>) {
     let mut cluster = start(shape).await;
-    wait_until_all_vote(&cluster).await;
+    // The second of two monitors stays a learner.
+    if shape.monitors != 2 {
+        wait_until_all_vote(&cluster).await;
+    }
     let old = Vec::from_iter(cluster.of_role("monitor").cloned());
     let spares = Vec::from_iter(
         (91..91 + SPARES).map(|n| Host::new(&format!("monitor-{n}"), n, &cluster.dir)),

@@ -1,9 +1,11 @@
-//! Reports the clients whose subtree does not exist, or whose clock is wrong.
+//! Reports the clients whose subtree does not exist, whose clock is wrong, or that have parked
+//! changes.
 
 use std::collections::BTreeMap;
 
 use super::{Reason, Snapshot};
-use okapifs_protocol::wire::admin::listed;
+use okapifs_protocol::types::Health;
+use okapifs_protocol::wire::admin::{NO_SENTINEL, PARKED, counted, listed, reason_key};
 use okapifs_protocol::wire::machines::ID_PREFIX;
 
 /// Returns one reason for each path, because all clients of a reusable token share theirs.
@@ -21,6 +23,31 @@ pub(super) fn reasons(snapshot: &Snapshot) -> impl Iterator<Item = Reason> {
         );
         Reason::warn("subtree-missing", why).about(clients)
     })
+}
+
+/// Returns one reason for each directory, because the mounts of a machine may share theirs.
+pub(super) fn parked(snapshot: &Snapshot) -> impl Iterator<Item = Reason> {
+    let all = snapshot.mount_troubles.iter().filter(|(_, troubles)| troubles.parked > 0);
+    let places = BTreeMap::from_iter(all.map(|(host, it)| ((host, &it.parked_in), it.parked)));
+    places.into_iter().map(|((host, dir), files)| {
+        let is_plain = |letter: char| letter.is_alphanumeric() || "/._-+".contains(letter);
+        let option = match dir.as_str() {
+            "" => String::new(),
+            dir if dir.chars().all(is_plain) => format!(" --dir {dir}"),
+            _ => " --dir RUN_DIR/parked".to_owned(),
+        };
+        let why = format!(
+            "{host} has {} {PARKED}: run `okapifs parked list{option}` there, and write out or discard each",
+            counted(files, "file")
+        );
+        Reason::warn("parked", why).about([host])
+    })
+}
+
+/// Returns keys without a reason, because some machines can never have a sentinel.
+pub(super) fn without_sentinel(snapshot: &Snapshot) -> impl Iterator<Item = String> {
+    let all = snapshot.mount_troubles.iter().filter(|(_, troubles)| troubles.lacks_sentinel);
+    all.map(|(host, _)| reason_key(Health::Ok, NO_SENTINEL, host))
 }
 
 /// Returns one reason for all hosts, because the wrong clock may be the leader's.

@@ -36,11 +36,11 @@ use okapifs_protocol::types::{
     Weight,
 };
 use okapifs_protocol::wire::admin::{
-    MONITORS_FULL, MonitorStatus, NEW_LEADER, RebuildStatus, SERVER_MAINTENANCE, SERVERS_FULL,
-    ServerStatus, StripesStatus, counted, listed, reason_key,
+    MONITORS_FULL, MonitorStatus, NEW_LEADER, ONE_COPY, RebuildStatus, SERVER_MAINTENANCE,
+    SERVERS_FULL, ServerStatus, StripesStatus, counted, listed, reason_key,
 };
 use okapifs_protocol::wire::machines::Machine;
-use okapifs_protocol::wire::metadata::Absence;
+use okapifs_protocol::wire::metadata::{Absence, MountTroubles};
 use okapifs_protocol::wire::mirrors::Mirror;
 use okapifs_protocol::wire::registry::Registry;
 use okapifs_protocol::wire::retention::Protection;
@@ -81,6 +81,8 @@ pub(crate) struct Snapshot {
     pub(crate) monitors_lack_room: bool,
     /// True if the monitors have too few parts of the master key.
     pub(crate) monitors_lack_key: bool,
+    /// True if no other disk gets the changes of a sole voter before an fsync returns.
+    pub(crate) has_one_copy: bool,
     /// The problem with the servers' metadata backups, if any.
     pub(crate) backups: Option<String>,
     /// The IDs of the machines whose agent is silent, although it should run.
@@ -101,6 +103,8 @@ pub(crate) struct Snapshot {
     pub(crate) missing_subtrees: BTreeMap<String, Vec<u8>>,
     /// The hosts with a wrong clock, and the seconds by which each is ahead of the leader's.
     pub(crate) skews: BTreeMap<String, i64>,
+    /// What mounts report, each with its host.
+    pub(crate) mount_troubles: Vec<(String, MountTroubles)>,
 }
 
 #[derive(Clone, Debug)]
@@ -201,13 +205,17 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>, BTreeSet<Strin
     reasons.extend(history::reasons(snapshot));
     reasons.extend(clients::reasons(snapshot));
     reasons.extend(clients::wrong_clocks(snapshot));
+    reasons.extend(clients::parked(snapshot));
     reasons.sort_by_key(|reason| std::cmp::Reverse(reason.health));
     let worst = reasons.first().map_or(Health::Ok, |reason| reason.health);
     // Only this key shows a draining server's maintenance, so no other reason may displace it.
     let announced = snapshot.servers.iter().filter(|server| server.is_stop_announced);
     let announced =
         announced.map(|it| reason_key(Health::Warn, SERVER_MAINTENANCE, &it.status.name));
-    let keys = reasons.iter().flat_map(Reason::keys).chain(announced).collect();
+    // A cluster on one disk is healthy, although it cannot have a second copy.
+    let one_copy = snapshot.has_one_copy.then(|| reason_key(Health::Ok, ONE_COPY, "cluster"));
+    let keys = reasons.iter().flat_map(Reason::keys).chain(announced).chain(one_copy);
+    let keys = keys.chain(clients::without_sentinel(snapshot)).collect();
     (worst, reasons.into_iter().map(|reason| reason.text).collect(), keys)
 }
 

@@ -144,7 +144,7 @@ fn votes(snapshot: &Snapshot, machines: &[Machine<'_>]) -> Option<Reason> {
             names => format!("three are needed: run `okapifs monitor add` on {}", listed(names)),
         };
         let text = format!(
-            "only one monitor has a vote: nothing works while it is down, and if its disk is lost, so are the last changes; {help}"
+            "only one monitor has a vote: nothing works while it is down, and the loss of its disk needs `okapifs recover`; {help}"
         );
         return Some(Reason::warn("one-vote", text));
     }

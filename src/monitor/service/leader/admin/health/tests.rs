@@ -393,7 +393,7 @@ const CASES: &[Case] = &[
         },
         Health::Warn,
         &[
-            "only one monitor has a vote: nothing works while it is down, and if its disk is lost, so are the last changes; add a machine",
+            "only one monitor has a vote: nothing works while it is down, and the loss of its disk needs `okapifs recover`; add a machine",
         ],
     ),
     (

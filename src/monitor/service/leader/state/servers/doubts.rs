@@ -130,7 +130,13 @@ impl Servers {
     pub(crate) fn echoed(&mut self, round: &Round, echo: &Echo) {
         let Some(Server { pings, .. }) = self.subject(round) else { return };
         match echo {
-            Echo::Answered => pings.judge(&round.name, None),
+            Echo::Answered => {
+                if pings.doubt == Some(Doubt::Unreachable) {
+                    // The failures of all paths are older than this answer.
+                    pings.paths.clear();
+                }
+                pings.judge(&round.name, None);
+            }
             Echo::BadDisk if round.is_silent => pings.judge(&round.name, Some(Doubt::DeadDisk)),
             Echo::BadDisk => pings.judge(&round.name, Some(Doubt::FailingDisk)),
             Echo::Unanswered(_) => {}

@@ -1,0 +1,207 @@
+//! Tests that work which a user has saved survives a shutdown, a power cut and a lost lock.
+//!
+//! sync(2) would visit the mounts of all running tests. So these tests sync one mount's sentinel,
+//! which the kernel does in the same way.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use crate::common::cluster::{Cluster, OKAPIFS, is_okapifs, pids_in, send, success, text};
+use crate::common::daemons::Mount;
+use crate::common::mounts::{finish, read_line, shell, spawn};
+use crate::common::runner::tests;
+use crate::common::wait_for;
+
+tests![
+    the_next_mount_saves_a_parked_tree: Waits,
+    status_leads_to_a_parked_conflict_that_is_stored_encrypted: Waits,
+    synced_files_survive_a_power_cut: Quick,
+    sync_parks_a_copy_until_the_cluster_is_back: Waits,
+    sync_returns_while_the_daemon_is_stopped: Waits,
+    the_sentinel_is_replaced_and_ends_with_its_mount: Waits,
+    only_the_program_that_lost_its_lock_is_stopped: Waits,
+];
+
+const SOON: Duration = Duration::from_secs(60);
+const LIST_TREE: &str = "find tree -printf '%p %m %y\\n' | sort; cat tree/sub/* edited";
+
+/// Returns a cluster, and a mount that no agent starts again.
+fn start() -> (Cluster, Mount) {
+    let mut cluster = Cluster::new(3, 2, 1);
+    let at = cluster.mount_root_with("nonempty");
+    let mount = Mount::of(&cluster, &at);
+    (cluster, mount)
+}
+
+fn spool(cluster: &Cluster) -> PathBuf {
+    cluster.scratch().join("parked")
+}
+
+fn entries(cluster: &Cluster) -> Vec<PathBuf> {
+    let listed = fs::read_dir(spool(cluster)).into_iter().flatten();
+    listed.map(|entry| entry.expect("listed").path()).collect()
+}
+
+/// Runs `work` while no data can be committed, and then stops the monitor too.
+fn go_offline(cluster: &Cluster, work: impl FnOnce()) -> Box<dyn FnOnce()> {
+    let pids = ["server-1", "server-2", "server-3", "monitor-1"].map(|it| cluster.unit_pid(it));
+    pids[..3].iter().for_each(|pid| send(*pid, libc::SIGSTOP));
+    work();
+    send(pids[3], libc::SIGSTOP);
+    Box::new(move || pids.into_iter().for_each(|pid| send(pid, libc::SIGCONT)))
+}
+
+fn shut_down(mount: &Mount) {
+    let said =
+        success(Command::new("sh").args(["-c", "$0 umount $1 2>&1"]).arg(OKAPIFS).arg(&mount.at));
+    assert!(said.contains("the next mount here saves them"), "{said}");
+    wait_for("its processes end", SOON, || pids_in(&mount.at).is_empty().then_some(()));
+}
+
+fn sync_sentinel(mount: &Mount) {
+    let keeper = mount.keeper();
+    let mut files = fs::read_dir(format!("/proc/{keeper}/fd")).expect("listed").flatten();
+    let root = files.find(|fd| fs::read_link(fd.path()).is_ok_and(|to| to == Path::new("/")));
+    let root = File::open(root.expect("the keeper holds a sentinel").path()).expect("opened");
+    rustix::fs::syncfs(root).expect("synced");
+}
+
+fn helper_of(mount: &Mount) -> u32 {
+    let keeper = mount.keeper().to_string();
+    wait_for("the keeper has a helper", SOON, || {
+        let found = Command::new("pgrep").args(["-P", &keeper, "-f", "mount-sentinel"]).output();
+        text(&found.expect("pgrep runs")).trim().parse().ok()
+    })
+}
+
+fn the_next_mount_saves_a_parked_tree() {
+    let (mut cluster, mount) = start();
+    let source = cluster.scratch().join("source");
+    fs::create_dir(&source).expect("made");
+    shell(
+        &source,
+        "mkdir -p -m 750 tree/sub; seq 50000 > tree/sub/a; seq 9 > tree/sub/b; chmod 604 tree/sub/b; echo new > edited",
+    );
+    shell(&mount.at, "echo old > edited; sync edited");
+    let copy = format!("tar -C {0} -c tree | tar -x; cat {0}/edited > edited", source.display());
+    let come_back = go_offline(&cluster, || drop(shell(&mount.at, &copy)));
+    shut_down(&mount);
+    come_back();
+
+    cluster.mount_root_with("nonempty");
+    assert_eq!(shell(&cluster.mnt(), LIST_TREE), shell(&source, LIST_TREE));
+    wait_for("nothing stays parked", SOON, || entries(&cluster).is_empty().then_some(()));
+    cluster.wait_healthy();
+}
+
+fn status_leads_to_a_parked_conflict_that_is_stored_encrypted() {
+    let (mut cluster, mount) = start();
+    cluster.encrypt();
+    let come_back = go_offline(&cluster, || drop(shell(&mount.at, "echo my diagnosis > report")));
+    shut_down(&mount);
+    come_back();
+    shell(&cluster.mnt(), "echo their much longer text > report; sync report");
+    let is_plain =
+        |path: &PathBuf| fs::read(path).expect("read").windows(9).any(|it| it == b"diagnosis");
+    assert!(!entries(&cluster).iter().any(is_plain));
+
+    let again = cluster.mount_root_with("nonempty");
+    assert_eq!(shell(&again, "cat report"), "their much longer text\n");
+    let advice = format!("okapifs parked list --dir {}", spool(&cluster).display());
+    let warns = || cluster.status()["reasons"].to_string().contains(&advice);
+    wait_for("status warns", SOON, || warns().then_some(()));
+    wait_for("the journal is gone", SOON, || (entries(&cluster).len() == 1).then_some(()));
+    assert!(!entries(&cluster).iter().any(is_plain));
+    let (dir, output) = (spool(&cluster).display().to_string(), cluster.scratch().join("mine"));
+    let listed = text(&cluster.okapifs(&["parked", "list", "--dir", &dir]));
+    let row = listed.lines().find(|row| row.contains(" /report ")).expect(&listed);
+    let name = row.split(' ').next().expect("a name");
+    cluster.have_done(&["parked", "write", name, &output.to_string_lossy(), "--dir", &dir]);
+    assert_eq!(fs::read(output).expect("read"), b"my diagnosis\n");
+    assert!(!cluster.okapifs(&["parked", "discard", name, "--dir", &dir]).status.success());
+    cluster.have_done(&["parked", "discard", name, "--yes", "--dir", &dir]);
+    wait_for("the warning ends", SOON, || (!warns()).then_some(()));
+}
+
+fn synced_files_survive_a_power_cut() {
+    let (mut cluster, mount) = start();
+    shell(&mount.at, "mkdir new; seq 30000 > new/file");
+    sync_sentinel(&mount);
+    mount.kill_both();
+    // The next mount on this machine ends the dead one's session.
+    assert_eq!(shell(&cluster.mount_root_with("nonempty"), "wc -l < new/file"), "30000\n");
+}
+
+fn sync_parks_a_copy_until_the_cluster_is_back() {
+    let (mut cluster, mount) = start();
+    let come_back = go_offline(&cluster, || drop(shell(&mount.at, "echo first > first")));
+    sync_sentinel(&mount);
+    assert_eq!(entries(&cluster).len(), 1);
+    come_back();
+    wait_for("the copy is deleted", SOON, || entries(&cluster).is_empty().then_some(()));
+
+    let come_back = go_offline(&cluster, || drop(shell(&mount.at, "echo second > second")));
+    sync_sentinel(&mount);
+    mount.kill_both();
+    come_back();
+    assert_eq!(shell(&cluster.mount_root_with("nonempty"), "cat first second"), "first\nsecond\n");
+}
+
+fn sync_returns_while_the_daemon_is_stopped() {
+    let (cluster, mount) = start();
+    let (daemon, since) = (mount.daemon(), Instant::now());
+    let come_back = go_offline(&cluster, || drop(shell(&mount.at, "echo unsaved > file")));
+    send(daemon, libc::SIGSTOP);
+    sync_sentinel(&mount);
+    assert!(since.elapsed() >= Duration::from_secs(30), "it has not waited for the daemon");
+    send(daemon, libc::SIGCONT);
+    come_back();
+    assert_eq!(shell(&mount.at, "sync file; cat file"), "unsaved\n");
+}
+
+fn the_sentinel_is_replaced_and_ends_with_its_mount() {
+    let (_cluster, mount) = start();
+    let first = helper_of(&mount);
+    send(first, libc::SIGKILL);
+    let second =
+        wait_for("another helper runs", SOON, || Some(helper_of(&mount)).filter(|it| *it != first));
+    mount.crash();
+    sync_sentinel(&mount);
+    success(Command::new(OKAPIFS).arg("umount").arg(&mount.at));
+    wait_for("the helper ends", SOON, || (!is_okapifs(second)).then_some(()));
+}
+
+/// Stops the mount's daemon while `work` takes something from it.
+fn asleep(mount: &Mount, work: impl FnOnce()) {
+    let daemon = mount.daemon();
+    send(daemon, libc::SIGSTOP);
+    work();
+    send(daemon, libc::SIGCONT);
+    // A change that waits while the mount reconnects fails for any program.
+    wait_for("the mount takes changes", SOON, || File::create(mount.at.join("probe")).ok());
+}
+
+fn only_the_program_that_lost_its_lock_is_stopped() {
+    let (cluster, mount) = start();
+    shell(&mount.at, "echo 100 > balance; touch lock other; sync .");
+    let job = |lock: &str, file: &str| {
+        let work = format!("echo locked; read _; {{ echo 101 > {file}; }} 2>&1; echo ended");
+        let mut child = spawn(&mount.at, &format!("flock {lock} sh -c '{work}'"));
+        assert_eq!(read_line(&mut child).trim(), "locked");
+        child
+    };
+    let (loser, innocent) = (job("lock", "balance"), job("other", "result"));
+    asleep(&mount, || {
+        drop(shell(&cluster.mnt(), "flock lock sh -c 'echo 150 > balance; sync balance'"));
+    });
+    // The job's next run has the same file open, but a lock of its own.
+    shell(&mount.at, "flock lock sh -c 'echo again > log'");
+
+    let said = finish(loser);
+    assert!(said.contains("Input/output error"), "{said}");
+    shell(&cluster.mnt(), "! flock -n other true");
+    assert_eq!(finish(innocent), "ended\n");
+    assert_eq!(shell(&cluster.mnt(), "cat balance result"), "150\n101\n");
+}
