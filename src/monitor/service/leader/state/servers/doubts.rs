@@ -130,13 +130,7 @@ impl Servers {
     pub(crate) fn echoed(&mut self, round: &Round, echo: &Echo) {
         let Some(Server { pings, .. }) = self.subject(round) else { return };
         match echo {
-            Echo::Answered => {
-                if pings.doubt == Some(Doubt::Unreachable) {
-                    // The failures of all paths are older than this answer.
-                    pings.paths.clear();
-                }
-                pings.judge(&round.name, None);
-            }
+            Echo::Answered => pings.judge(&round.name, None),
             Echo::BadDisk if round.is_silent => pings.judge(&round.name, Some(Doubt::DeadDisk)),
             Echo::BadDisk => pings.judge(&round.name, Some(Doubt::FailingDisk)),
             Echo::Unanswered(_) => {}
@@ -150,14 +144,15 @@ impl Servers {
         if echoes.is_empty() {
             return;
         }
-        let count = echoes.len();
+        let was_answered = echoes.iter().any(|(_, echo)| !matches!(echo, Echo::Unanswered(_)));
         let failed = echoes.into_iter().filter_map(|(monitor, echo)| {
             let Echo::Unanswered(why) = echo else { return None };
             let before = pings.paths.get(&monitor).map_or(0, |(misses, _)| *misses);
-            Some((monitor, (before + 1, why)))
+            // A round that no monitor gets through counts against the server, not against a path.
+            Some((monitor, (before + u32::from(was_answered), why)))
         });
         let failed = BTreeMap::from_iter(failed);
-        pings.was_answered = failed.len() < count;
+        pings.was_answered = was_answered;
         if entry.state != ServerState::Up && !failed.is_empty() {
             return;
         }
