@@ -21,7 +21,9 @@ impl Raft {
         match ask {
             Ask::Append { vote, previous, entries, committed } => {
                 check_gapless(previous, &entries)?;
-                self.check_keeps_applied(previous, &entries)?;
+                if self.would_replace_applied(previous, &entries) {
+                    return Ok(Answer::Appended(Appended::Ahead));
+                }
                 self.record_support(vote.term);
                 let entries = entries.into_iter().map(types::received_entry);
                 let request = AppendEntriesRequest {
@@ -54,21 +56,14 @@ impl Raft {
         }
     }
 
-    /// Refuses to replace entries that are applied here. Only a leader that was restored from an
+    /// Returns true if these would replace entries that are applied here. Only a leader that was restored from an
     /// old copy sends such entries, and this log may be all that is left of the changes since.
-    fn check_keeps_applied(
-        &self,
-        previous: Option<Position>,
-        entries: &[Entry],
-    ) -> Result<(), String> {
+    fn would_replace_applied(&self, previous: Option<Position>, entries: &[Entry]) -> bool {
         let applied = self.inner.metrics.borrow_watched().last_applied.map(types::position);
         let mut sent = previous.into_iter().chain(entries.iter().map(|entry| entry.position));
-        match applied {
-            Some(applied) if sent.any(|at| at.index <= applied.index && at.term > applied.term) => {
-                Err(format!("it has applied entry {}, which the leader lacks", applied.index))
-            }
-            _ => Ok(()),
-        }
+        applied.is_some_and(|applied| {
+            sent.any(|at| at.index <= applied.index && at.term > applied.term)
+        })
     }
 
     async fn append(

@@ -5,6 +5,7 @@
 //! nothing, and would never be replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,9 +14,13 @@ use tokio::time::Instant;
 /// A member is unreached once this much time was spent on appends whose connections failed.
 const LOST_MAX: Duration = Duration::from_secs(8);
 
-/// The failed appends of the current leadership, by member.
+/// The failed appends of the current leadership.
 #[derive(Default)]
-pub(super) struct Deliveries(Mutex<BTreeMap<u64, Lost>>);
+pub(super) struct Deliveries {
+    by_member: Mutex<BTreeMap<u64, Lost>>,
+    /// True if a member has applied an entry that this leader lacks.
+    is_behind: AtomicBool,
+}
 
 struct Lost {
     counted_from: Instant,
@@ -25,7 +30,7 @@ struct Lost {
 impl Deliveries {
     /// Records that an append that was sent at `sent` has failed before its timeout.
     pub(super) fn failed(&self, member: u64, sent: Instant) {
-        let mut members = self.0.lock();
+        let mut members = self.by_member.lock();
         let none = Lost { counted_from: sent, time: Duration::ZERO };
         let lost = members.entry(member).or_insert(none);
         lost.time += sent.max(lost.counted_from).elapsed();
@@ -33,14 +38,30 @@ impl Deliveries {
 
     /// Restarts the count, because entries have arrived or because heartbeats fail too.
     pub(super) fn reset(&self, member: u64) {
-        self.0.lock().insert(member, Lost { counted_from: Instant::now(), time: Duration::ZERO });
+        self.by_member
+            .lock()
+            .insert(member, Lost { counted_from: Instant::now(), time: Duration::ZERO });
+    }
+
+    pub(super) fn note_member_ahead(&self) {
+        self.is_behind.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_behind(&self) -> bool {
+        self.is_behind.load(Ordering::Relaxed)
     }
 
     pub(super) fn clear(&self) {
-        self.0.lock().clear();
+        self.by_member.lock().clear();
+        self.is_behind.store(false, Ordering::Relaxed);
     }
 
     pub(super) fn unreached(&self) -> BTreeSet<u64> {
-        self.0.lock().iter().filter(|(_, lost)| lost.time >= LOST_MAX).map(|(id, _)| *id).collect()
+        self.by_member
+            .lock()
+            .iter()
+            .filter(|(_, lost)| lost.time >= LOST_MAX)
+            .map(|(id, _)| *id)
+            .collect()
     }
 }

@@ -84,7 +84,7 @@ pub(super) struct Heartbeats {
     comparison: Mutex<Comparison>,
     hashes: Arc<Hashes>,
     gauge: Arc<Gauge>,
-    deliveries: Arc<Deliveries>,
+    pub(super) deliveries: Arc<Deliveries>,
     /// The last answer and the lag of each member.
     heard: Mutex<BTreeMap<u64, (Reply, Lag)>>,
     /// When the core last responded to a probe.

@@ -473,6 +473,11 @@ impl Raft {
         }
     }
 
+    /// Returns true if a member has refused this leader's entries, to keep one that it has applied.
+    pub(crate) fn is_behind_a_member(&self) -> bool {
+        self.inner.heartbeats.deliveries.is_behind()
+    }
+
     /// Returns the term if this member is the only voter, leads, and has applied every entry that
     /// was in its log at start-up. (Later commands are answered only once they are applied.)
     pub(crate) fn leads_alone(&self) -> Option<u64> {

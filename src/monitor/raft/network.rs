@@ -71,10 +71,17 @@ pub(super) struct Route {
 }
 
 impl Route {
-    /// Like [`Transport::ask`], but treats [`Answer::Unable`] as an error.
+    /// Like [`Transport::ask`], but treats a refusal as an error.
     pub(super) async fn ask(&self, ask: Ask, timeout: Duration) -> Result<Answer, Unreached> {
         match self.transport.ask(self.to, &self.hint, ask, timeout).await? {
             Answer::Unable(why) => Err(Unreached(format!("monitor {}: {why}", self.to))),
+            Answer::Appended(Appended::Ahead) => {
+                self.deliveries.note_member_ahead();
+                Err(Unreached(format!(
+                    "monitor {} has applied an entry that the leader lacks",
+                    self.to
+                )))
+            }
             answer => Ok(answer),
         }
     }

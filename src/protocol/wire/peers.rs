@@ -305,6 +305,8 @@ pub enum Appended {
     Conflict,
     /// This member has seen a newer vote.
     Newer(Vote),
+    /// This member has applied an entry that the leader lacks, and keeps it.
+    Ahead,
 }
 
 /// The result of an [`Ask::Chunk`].

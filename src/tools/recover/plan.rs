@@ -236,10 +236,11 @@ fn newest(census: &Census) -> Result<&Source, RecoverError> {
             Place::LocalBackup { .. } => 2,
             Place::LocalMonitor(_) => 3,
         };
-        // A monitor that was rolled back may have reached a later term with a shorter log.
+        // A monitor that was rolled back may have reached a later term, with other entries.
+        let is_intact = !census.rolled_back.contains(&source.name);
         let mut rivals = census.sources.iter().filter(|other| past(other) == past(source));
         let position = source.origin().position;
-        (rivals.all(|other| other.committed() <= position.index), position, nearness)
+        (is_intact, rivals.all(|other| other.committed() <= position.index), position, nearness)
     };
     let mut pasts = BTreeMap::new();
     for source in census.sources.iter().filter(|source| !is_ancestor(source)) {

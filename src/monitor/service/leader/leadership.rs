@@ -34,7 +34,7 @@ use crate::service::member::Member;
 use crate::service::origin::OriginId;
 use crate::store::{Store, StoreError};
 use okapifs_protocol::types::timing::SUSPECT_TIMEOUT;
-use okapifs_protocol::types::{Ino, MonitorId, SessionId};
+use okapifs_protocol::types::{Ino, MonitorId, OpSeq, SessionId};
 use okapifs_protocol::wire::activity::Usage;
 use okapifs_protocol::wire::metadata::Refusal;
 use okapifs_runtime::clock::Clock;
@@ -86,6 +86,8 @@ pub(crate) struct Leadership {
     pub(crate) inquiries: Mutex<HashMap<u64, mpsc::Sender<(SessionId, Usage)>>>,
     /// The level when a server last disconnected, and when that level's rise was noticed.
     last_level: Mutex<(u32, Option<Duration>)>,
+    /// The state with which this leadership began.
+    pub(super) first_state: OpSeq,
     pub(super) consensus: Arc<Consensus>,
     over: watch::Sender<bool>,
 }
@@ -109,6 +111,7 @@ impl Leadership {
         Ok(Self {
             last_level: Mutex::new((query::level(&*store)?, None)),
             term,
+            first_state: query::op_seq(&*store)?,
             first_applied: consensus.group().applied,
             member,
             store,

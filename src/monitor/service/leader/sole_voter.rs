@@ -20,7 +20,7 @@ use crate::service::group::links::Expulsion;
 use crate::service::member::Member;
 use crate::store::{Read, StoreError};
 use okapifs_protocol::types::level::SECOND_PLACE_LEVEL;
-use okapifs_protocol::types::{MonitorId, ServerId};
+use okapifs_protocol::types::{MonitorId, OpSeq, ServerId};
 use okapifs_protocol::wire::metadata::Refusal;
 use okapifs_protocol::wire::servers::Witnessed;
 
@@ -104,12 +104,33 @@ impl Leadership {
         Ok(())
     }
 
-    /// Stops a sole voter if a learner has applied an entry beyond its log. A learner's log may be
+    /// Stops a sole voter if a server's first request shows a backup that is ahead of the state with
+    /// which this leader began. Until the other places have shown theirs, no backup may advance: a
+    /// recovery could then mistake it for the newest.
+    pub(super) async fn check_backup(
+        &self,
+        server: ServerId,
+        first: Option<OpSeq>,
+    ) -> Result<(), Refusal> {
+        let incarnation = query::op_seq(&*self.store)?.incarnation();
+        if first.is_some_and(|it| it.incarnation() == incarnation && it > self.first_state) {
+            log::error!("the metadata backup of server {server} is ahead of this monitor");
+            self.member.links.expel(Expulsion::Outdated);
+            return Err(Refusal::NoLeader);
+        }
+        while self.state.lock().places.awaits_requests(self.clock.monotonic()) {
+            tokio::time::sleep(SILENCE_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Stops a sole voter if a learner has applied an entry that its log lacks. A learner's log may be
     /// longer after any power cut, but it applies only entries that this monitor had on its disk.
     pub(super) fn check_learners(&self) {
         let applied = self.group().heard.values().map(|heard| heard.applied).max();
         let last = self.consensus.raft.last_entry();
-        if self.is_sole_voter() && applied.zip(last).is_some_and(|(it, last)| it > last.index) {
+        let is_longer = applied.zip(last).is_some_and(|(it, last)| it > last.index);
+        if self.is_sole_voter() && (is_longer || self.consensus.raft.is_behind_a_member()) {
             log::error!("another monitor has a later state than this one");
             self.member.links.expel(Expulsion::Outdated);
         }

@@ -1,6 +1,6 @@
 //! Tracks the servers whose metadata backups can be the second place for a sole voter's changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use okapifs_protocol::types::{OpSeq, ServerId};
@@ -18,7 +18,11 @@ pub(crate) enum Distance {
 
 /// Times are the leader's monotonic clock.
 #[derive(Debug, Default)]
-pub(crate) struct Places(BTreeMap<ServerId, Place>);
+pub(crate) struct Places {
+    places: BTreeMap<ServerId, Place>,
+    /// The servers that have asked this leader about their backups.
+    asked: BTreeSet<ServerId>,
+}
 
 #[derive(Debug)]
 struct Place {
@@ -29,11 +33,31 @@ struct Place {
     silent_from: Duration,
 }
 
+impl Place {
+    fn is_up(&self, now: Duration) -> bool {
+        now < self.silent_from + SILENCE_MAX
+    }
+}
+
 impl Places {
     /// Counts on a server that has not reported to this leader yet, for as long as it needs to
     /// find the leader.
     pub(crate) fn presume(&mut self, server: ServerId, distance: Distance, now: Duration) {
         self.heard(server, distance, OpSeq(0), now + SILENCE_MAX);
+    }
+
+    /// Returns true for a server's first request to this leader, which may wait for the others.
+    pub(crate) fn note_request(&mut self, server: ServerId) -> bool {
+        let is_first = self.asked.insert(server);
+        if let Some(place) = self.places.get_mut(&server).filter(|_| is_first) {
+            place.silent_from += SILENCE_MAX;
+        }
+        is_first
+    }
+
+    /// Returns true while a presumed place may still send its first request.
+    pub(crate) fn awaits_requests(&self, now: Duration) -> bool {
+        self.places.iter().any(|(server, place)| !self.asked.contains(server) && place.is_up(now))
     }
 
     /// Records that a server has a complete backup of `state`.
@@ -46,17 +70,17 @@ impl Places {
     ) {
         match distance {
             Distance::SameDisk => self.forget(server),
-            _ => drop(self.0.insert(server, Place { distance, state, silent_from })),
+            _ => drop(self.places.insert(server, Place { distance, state, silent_from })),
         }
     }
 
     pub(crate) fn forget(&mut self, server: ServerId) {
-        self.0.remove(&server);
+        self.places.remove(&server);
     }
 
     /// Returns the latest state that the farthest places have, or `None` if all places are down.
     pub(crate) fn state(&self, now: Duration) -> Option<OpSeq> {
-        let live = self.0.values().filter(|place| now < place.silent_from + SILENCE_MAX);
+        let live = self.places.values().filter(|place| place.is_up(now));
         live.map(|place| (place.distance, place.state)).max().map(|(_, state)| state)
     }
 }

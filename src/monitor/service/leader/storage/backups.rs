@@ -23,11 +23,15 @@ impl Leadership {
     pub(crate) async fn back_up(&self, caller: &Origin, ask: Ask) -> Result<Response, Refusal> {
         self.check_server(caller, ask.server)?;
         let Ask { server, is_holder, progress } = ask;
-        let until = progress.as_ref().and_then(|progress| self.recorder.up_to_date_until(progress));
-        let distance = match self.needs_second_place()? {
-            true => sole_voter::distance(&*self.store, &self.member, server)?,
-            false => Distance::SameDisk,
+        let is_first = self.state.lock().places.note_request(server);
+        let distance = if self.needs_second_place()? {
+            self.check_backup(server, progress.as_ref().filter(|_| is_first).map(|it| it.at.state))
+                .await?;
+            sole_voter::distance(&*self.store, &self.member, server)?
+        } else {
+            Distance::SameDisk
         };
+        let until = progress.as_ref().and_then(|progress| self.recorder.up_to_date_until(progress));
         let duty = {
             let mut state = self.state.lock();
             state.backups.set_apart(server, distance > Distance::SameDisk);

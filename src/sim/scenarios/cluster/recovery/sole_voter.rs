@@ -23,7 +23,8 @@ fn synced_changes_survive_the_disk_of_the_only_voter() {
         let (voter, ledger, is_over) = (&old[0], &Ledger::default(), &Cell::new(false));
         // The servers begin their backups.
         sleep(Duration::from_secs(15)).await;
-        let snapshot = (draw(2) == 0).then(|| voter.copy_disks());
+        let (is_rolled_back, is_recent) = (draw(3) > 0, draw(2) == 0);
+        let early = voter.copy_disks();
         let programs = join_all([1, 2].map(async |mount| {
             while !is_over.get() {
                 ledger.step(&cluster, mount, true).await;
@@ -36,8 +37,12 @@ fn synced_changes_survive_the_disk_of_the_only_voter() {
             let host = if old.len() == 2 { "monitor-2" } else { "server-1" };
             Fault::new(kind, &[host]).during(&cluster, dawdle(5)).await;
             dawdle(10).await;
+            // A moment's changes are fewer than the entries that the monitor adds at its start.
+            let snapshot = if is_recent { voter.copy_disks() } else { early };
+            ledger.step(&cluster, 1, true).await;
+            sleep(Duration::from_secs(2)).await;
             voter.begin_outage();
-            if let Some(snapshot) = snapshot {
+            if is_rolled_back {
                 voter.roll_back(snapshot);
                 voter.end_outage();
                 sleep(Duration::from_secs(15)).await;
