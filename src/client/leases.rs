@@ -53,6 +53,9 @@ pub trait Kernel: Send + Sync {
         std::future::ready(()).boxed()
     }
 
+    /// Reports that programs may have lost locks.
+    fn note_loss(&self) {}
+
     /// Makes the kernel evict those of these closed files that it merely caches. The others are
     /// reported to [`Fs::refers`](super::Fs::refers).
     fn forget_entirely(&self, closed: Vec<Ino>) -> BoxFuture<'static, ()>;

@@ -16,7 +16,7 @@ use super::nfs::NfsServer;
 use super::reply::{Answer, Reply};
 use okapifs_client::fs::Requester;
 use okapifs_client::journal::requests::Call;
-use okapifs_protocol::types::Ino;
+use okapifs_protocol::types::{Errno, Ino};
 use okapifs_protocol::wire::activity::Load;
 
 /// The object that receives the kernel's FUSE requests.
@@ -147,8 +147,9 @@ impl Adapter {
             async move {
                 let is_write_back = asked.is_write_back.load(SeqCst);
                 if !is_write_back && my.is_fenced(requester.thread).await {
-                    // Dropping the call answers with EIO.
-                    return;
+                    let thread = requester.thread;
+                    log::warn!("thread {thread} gets EIO, because its program has lost a lock");
+                    return asked.fail(Errno::Io);
                 }
                 call.await;
                 if asked.is_abandoned() {

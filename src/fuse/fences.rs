@@ -5,24 +5,36 @@
 //! is open, each process that has it may change nothing, and neither may their descendants. The
 //! same holds for the process group that has lost a name which it created with O_EXCL.
 //!
+//! The kernel does not say who has changed a mapped page. So a file is **tainted** if such a program
+//! could write to it through a mapping, and its pages are then parked instead of written back.
+//!
 //! The processes are found in `/proc`. A mount without a lost lock looks nothing up.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
+use rustix::fs::Mode;
 use rustix::io::Errno;
-use rustix::process::{Pid, getpgid, test_kill_process_group};
+use rustix::process::{Pid, test_kill_process_group};
+use tokio::sync::MutexGuard;
+use tokio::time::timeout;
 
 use super::mount_state::Shared;
-use super::trusted::Lost;
+use super::trusted::{Lost, Tainted};
 use okapifs_client::fs::Handle;
 use okapifs_protocol::types::Ino;
 use okapifs_runtime::system::proc;
 use okapifs_runtime::task;
 
+/// Reading a process's mappings waits for its `munmap`, which can wait for the write-back in turn.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns `None` if the group is outside this PID namespace. rustix cannot report that.
 pub(super) fn group_of(thread: u32) -> Option<u32> {
-    let group = getpgid(Some(Pid::from_raw(thread.cast_signed())?)).ok()?;
-    Some(group.as_raw_nonzero().get().cast_unsigned())
+    // SAFETY: getpgid takes no pointer.
+    let group = unsafe { libc::getpgid(thread.cast_signed()) };
+    (thread > 0 && group > 0).then_some(group.cast_unsigned())
 }
 
 impl Shared {
@@ -46,16 +58,57 @@ impl Shared {
         task::blocking(move || my.examine(thread)).await.unwrap_or(true)
     }
 
-    /// Fails the handle through which the kernel writes mapped pages back, if its opener is fenced.
-    /// The pages are then parked.
+    /// Fails the handle through which the kernel writes mapped pages back, if the file is tainted.
     pub(super) async fn fence_mapping(self: &Arc<Self>, ino: Ino, handle: Handle) {
         if self.lost() == Lost::default() {
             return;
         }
-        let opener = self.fs.openers(ino).into_iter().find(|(open, _)| *open == handle);
-        if self.is_fenced(opener.and_then(|(_, thread)| thread).unwrap_or(0)).await {
+        let (my, numbers) = (Arc::clone(self), self.numbers(ino));
+        let is_clean = task::spawn(async move {
+            let tainted = my.tainted().await;
+            let lacks_it = |files: &BTreeSet<u64>| !numbers.iter().any(|it| files.contains(it));
+            tainted.lost == Lost::default() || tainted.files.as_ref().is_some_and(lacks_it)
+        });
+        if !matches!(timeout(SEARCH_TIMEOUT, is_clean).await, Ok(Ok(true))) {
             self.fs.fail_handle(handle);
         }
+    }
+
+    /// Taints a file that a fenced thread opens for reading and writing.
+    pub(super) async fn fence_open(self: &Arc<Self>, ino: Ino, thread: u32) {
+        if self.is_fenced(thread).await
+            && let Some(files) = &mut self.tainted().await.files
+        {
+            files.insert(self.nodes.node(ino).0);
+        }
+    }
+
+    /// Returns the tainted files. It searches all processes once whenever the lost locks change.
+    pub(super) async fn tainted(self: &Arc<Self>) -> MutexGuard<'_, Tainted> {
+        let mut tainted = self.tainted.lock().await;
+        let (my, lost) = (Arc::clone(self), self.lost());
+        if tainted.lost != lost {
+            let files = task::blocking(move || my.search()).await.ok().flatten();
+            *tainted = Tainted { lost, files };
+        }
+        tainted
+    }
+
+    fn search(&self) -> Option<BTreeSet<u64>> {
+        let unseen = self.fs.opened_by(|thread| thread == 0);
+        let mut files = BTreeSet::from_iter(unseen.into_iter().map(|ino| self.nodes.node(ino).0));
+        for pid in proc::processes().ok()?.into_iter().filter(|pid| self.examine(*pid)) {
+            let open = proc::open_files(pid, &self.device, Mode::RUSR | Mode::WUSR);
+            files.extend(
+                open.into_iter().chain(proc::mapped_for_writing(pid, &self.device)).flatten(),
+            );
+        }
+        Some(files)
+    }
+
+    /// Returns the inode numbers under which `/proc` may show a file.
+    fn numbers(&self, ino: Ino) -> [u64; 2] {
+        [self.nodes.node(ino).0, ino.narrow()]
     }
 
     fn examine(&self, thread: u32) -> bool {
@@ -68,7 +121,7 @@ impl Shared {
         }
         let (lost, lineage) = (self.lost(), proc::lineage(thread));
         let is_fenced = (thread == 0 && lost != Lost::default())
-            || group_of(thread).is_some_and(|group| lost.groups.contains(&group))
+            || lineage.iter().filter_map(|pid| group_of(*pid)).any(|it| lost.groups.contains(&it))
             || BTreeSet::from_iter(lost.handles.values())
                 .into_iter()
                 .any(|ino| self.holds(&lineage, *ino, &lost));
@@ -89,8 +142,8 @@ impl Shared {
             openers.partition(|(handle, _)| lost.handles.contains_key(handle));
         let [stale, fresh] = [stale, fresh]
             .map(|all| Vec::from_iter(all.into_iter().filter_map(|(_, thread)| process(thread))));
-        let numbers = [self.nodes.node(ino).0, ino.narrow()];
-        let has_it_open = |pid: &u32| match proc::open_files(pid, &self.device) {
+        let numbers = self.numbers(ino);
+        let has_it_open = |pid: &u32| match proc::open_files(pid, &self.device, Mode::empty()) {
             Some(files) => files.iter().any(|number| numbers.contains(number)),
             None => stale.contains(pid),
         };

@@ -260,6 +260,9 @@ impl Filesystem for Adapter {
             if let Err(errno) = reader.may_open(&my.fs, ino, flags.0).await {
                 return reply.error(errno);
             }
+            if mode.is_mappable() {
+                my.fence_open(ino, reply.thread()).await;
+            }
             answer!(reply, my.fs.open(ino, mode).await, |handle| {
                 let opened = my.opened(ino, handle, mode, reply.thread());
                 let delivery = reply.send(|reply| reply.opened(opened.0, opened.1));

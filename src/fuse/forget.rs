@@ -114,6 +114,13 @@ impl Kernel for Caches {
         }
     }
 
+    fn note_loss(&self) {
+        if let Some(mine) = self.mine.upgrade() {
+            // A program's write-back may come only when its mapping has gone.
+            task::spawn(async move { drop(mine.tainted().await) });
+        }
+    }
+
     fn forget_entirely(&self, closed: Vec<Ino>) -> BoxFuture<'static, ()> {
         let Some(mine) = self.mine.upgrade() else {
             return std::future::ready(()).boxed();

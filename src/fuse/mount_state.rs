@@ -21,7 +21,7 @@ use super::notify::Notifier;
 use super::pieces::Pieces;
 use super::retries::Retries;
 use super::translate::{Nodes, Numbers};
-use super::trusted::Trusted;
+use super::trusted::{Tainted, Trusted};
 use super::watch::Watch;
 use super::workarounds::pause::Pause;
 use super::workarounds::removals::Removals;
@@ -69,6 +69,7 @@ pub(super) struct Shared {
     pub failed_writes: FailedWrites,
     /// The threads that hold no lost lock.
     pub trusted: Trusted,
+    pub tainted: tokio::sync::Mutex<Tainted>,
     /// Direct appends that have had to wait.
     pub pieces: Arc<Pieces>,
 }
@@ -99,6 +100,7 @@ impl Shared {
             moved_dirs: MovedDirs::new(mountpoint),
             failed_writes: FailedWrites::default(),
             trusted: Trusted::default(),
+            tainted: tokio::sync::Mutex::default(),
             pieces: Arc::default(),
             notifier,
             watch: Arc::new(Watch::new()),

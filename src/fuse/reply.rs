@@ -91,6 +91,14 @@ impl<R: Answer> Question<R> {
         self.abandoned.load(Ordering::Acquire)
     }
 
+    /// Replies with an error, for an operation that will not run.
+    pub(super) fn fail(&self, errno: Errno) {
+        self.wait.fails(errno);
+        if let Some(answer) = self.answer.lock().take() {
+            answer.refuse(errno);
+        }
+    }
+
     /// Leaves the request for another process to answer. Returns false if it was answered already.
     pub(super) fn withdraw(&self) -> bool {
         // Dropping the reply object would send EIO.

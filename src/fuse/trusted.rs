@@ -1,4 +1,4 @@
-//! Remembers the threads that hold no lost lock, so that their changes need no look at `/proc`.
+//! Remembers what `/proc` has shown about the holders of lost locks, so that few calls read it.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::{Duration, Instant};
@@ -16,6 +16,14 @@ const TRUST_TIME: Duration = Duration::from_secs(1);
 pub(super) struct Lost {
     pub(super) handles: BTreeMap<Handle, Ino>,
     pub(super) groups: BTreeSet<u32>,
+}
+
+/// The inode numbers of the files that the holders of these lost locks may write through mappings.
+#[derive(Default)]
+pub(super) struct Tainted {
+    pub(super) lost: Lost,
+    /// `None` if that is not known.
+    pub(super) files: Option<BTreeSet<u64>>,
 }
 
 /// The threads that were found not to hold these lost locks, since that time.

@@ -282,7 +282,8 @@ fn a_job_is_claimed_by_one_machine_only() {
 
 fn a_process_group_that_lost_its_lock_file_is_stopped() {
     let (hosts, here, there) = start();
-    let work = "while read dir; do (set -C; : > $dir/lock); echo locked; done; { echo late > result; } 2>&1; true";
+    // timeout(1) runs its command in a process group of its own.
+    let work = "while read dir; do (set -C; : > $dir/lock); echo locked; done; timeout 60 touch result 2>&1; true";
     let job = Mutex::new(spawn(&here, &format!("exec setsid -w sh -c '{work}'")));
     let lock = |dir: &Path| {
         let job = &mut *job.lock().expect("no thread has panicked");

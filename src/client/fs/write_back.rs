@@ -38,8 +38,8 @@ use okapifs_runtime::{sometimes, task};
 const BATCH: usize = 256;
 /// How long refused blocks are collected, so that they share one parked file.
 const PARK_DELAY: Duration = Duration::from_millis(200);
-const CONFLICT: &str = "bytes that a program had changed through mmap could not be merged with \
-                        another writer's (use a file lock for shared bytes)";
+const CONFLICT: &str = "bytes that a program had changed through mmap conflict with another \
+                        writer's (use a file lock for shared bytes), or it had lost its lock";
 
 const LMDB_IN_USE: &str = "a program had changed an LMDB database that another mount has open";
 

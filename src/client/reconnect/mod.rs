@@ -193,6 +193,7 @@ impl Reconnector {
             None => self.has_lost(),
         };
         if has_lost {
+            self.session.leases.kernel.get().inspect(|kernel| kernel.note_loss());
             sleep(REFUSAL_GRACE).await;
             self.session.journal.note_loss();
         }

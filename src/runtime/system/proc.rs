@@ -5,15 +5,23 @@
 use std::fmt::Display;
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use procfs::FromRead;
 use procfs::process::{Io, Stat, StatFlags, Status};
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, Mode, StatxFlags, statx};
 
 /// Returns the directory of a process or thread. `id` may be `self`.
 pub fn dir(id: impl Display) -> PathBuf {
     format!("/proc/{id}").into()
+}
+
+/// Returns the IDs of all processes.
+pub fn processes() -> io::Result<Vec<u32>> {
+    Ok(fs::read_dir("/proc")?
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+        .collect())
 }
 
 /// Returns the directories of a process's threads.
@@ -72,10 +80,12 @@ pub fn mapped_for_writing(id: impl Display, device: &str) -> Option<Vec<u64>> {
     Some(String::from_utf8_lossy(&maps).lines().filter_map(inode).collect())
 }
 
-/// Returns the inode numbers of the files on `device` (`MAJOR:MINOR`) that a process has open. It
-/// asks no filesystem, so a mount may call it for its own files.
-pub fn open_files(id: impl Display, device: &str) -> Option<Vec<u64>> {
+/// Returns the inode numbers of the files on `device` (`MAJOR:MINOR`) that a process has open with
+/// at least this access (`RUSR`, `WUSR`). It asks no filesystem, so a mount may call it for its own
+/// files.
+pub fn open_files(id: impl Display, device: &str, access: Mode) -> Option<Vec<u64>> {
     let inode = |entry: fs::DirEntry| {
+        entry.metadata().ok().filter(|link| Mode::from_raw_mode(link.mode()).contains(access))?;
         let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
         let file = statx(CWD, entry.path(), flags, StatxFlags::INO).ok()?;
         (format!("{}:{}", file.stx_dev_major, file.stx_dev_minor) == device).then_some(file.stx_ino)
