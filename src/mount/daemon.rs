@@ -119,7 +119,9 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
         }
         connected => connected?,
     };
-    if !matches!(request.launch, Launch::Restart | Launch::Successor) {
+    if !matches!(request.launch, Launch::Restart | Launch::Successor)
+        && !request.options.flags.is_read_only()
+    {
         task::block_on(&runtime, fs.replay_parked());
     }
     if let Some(only) = fs.kept_to() {

@@ -1,6 +1,6 @@
 //! Lists, writes out and discards the changes that this machine's mounts have parked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use okapifs_client::fs::OpenMode;
 use okapifs_client::parked::entry::{CHANGES, Entry, ParkedFile};
 use okapifs_client::parked::{self, Place};
 use okapifs_config::find::Cluster;
-use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::types::{Errno, Ino, sealed};
 use okapifs_protocol::wire::admin::{Request, Response};
 use okapifs_text::print;
 use okapifs_tools::admin::{Admin, payload};
@@ -43,7 +43,8 @@ impl Spools {
         usual.extend(node.map(|node| parked::dir(&node.join("run"))));
         usual.dedup();
         let mut entries = Vec::new();
-        for dir in dir.map_or(usual, |dir| vec![dir]) {
+        // Users also name the run directory that contains the spool.
+        for dir in dir.map_or(usual, |dir| vec![dir.join("parked"), dir]) {
             let found = Entry::all(&dir);
             entries.extend(found.with_context(|| format!("{} cannot be read", dir.display()))?);
         }
@@ -62,7 +63,7 @@ impl Spools {
         if names.is_empty() {
             Ok(self.entries.iter().collect())
         } else {
-            names.iter().map(find).collect()
+            BTreeSet::from_iter(names).into_iter().map(find).collect()
         }
     }
 
@@ -90,6 +91,11 @@ impl Spools {
         let (inos, mut paths) = (Vec::from_iter(inos), BTreeMap::new());
         if let Ok(fs) = &client {
             paths = self.paths(inos).await;
+            for path in paths.values_mut().filter(|path| names_in(path).any(sealed::is_name)) {
+                if let Ok(Some(plain)) = timeout(ANSWER_TIMEOUT, decrypted(fs, path)).await {
+                    *path = plain;
+                }
+            }
             fs.shutdown().await.into_iter().for_each(print::note);
         }
         let mut table = vec![["NAME", "BYTES", "FILE", "WHY"].map(str::to_owned).to_vec()];
@@ -147,6 +153,25 @@ impl Spools {
     }
 }
 
+fn names_in(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    path.split(|byte| *byte == b'/').filter(|name| !name.is_empty())
+}
+
+/// Returns a stored path as programs see it.
+async fn decrypted(fs: &Fs, stored: &[u8]) -> Option<Vec<u8>> {
+    let (mut dir, mut path) = (fs.getattr(Ino::ROOT).await.ok()?, Vec::new());
+    for name in names_in(stored) {
+        let name = match sealed::is_name(name) {
+            true => fs.session.name_key(dir.volume).await.ok()?.decrypt_name(dir.ino, name)?,
+            false => name.to_vec(),
+        };
+        dir = fs.lookup(dir.ino, &name).await.ok()?;
+        path.push(b'/');
+        path.extend(name);
+    }
+    Some(path)
+}
+
 /// A parked file without its bytes.
 struct Row {
     name: String,
@@ -182,7 +207,10 @@ impl Row {
             None => path(self.ino),
         };
         let reason = match entry.header.as_ref().filter(|_| entry.awaits_replay()) {
-            Some(header) => format!("mount {} again to save it", header.owner.mountpoint),
+            Some(header) => format!(
+                "it waits for a writable mount of the very directory that was at {}",
+                header.owner.mountpoint
+            ),
             None => self.reason,
         };
         vec![self.name, self.bytes.to_string(), file, reason]
@@ -204,8 +232,9 @@ async fn write_with(fs: &Arc<Fs>, entry: &Entry, name: &str, to: &Path) -> anyho
     let file =
         file.with_context(|| format!("{name} is not one file: see `okapifs parked list`"))?;
     let created = File::options().write(true).create_new(true).mode(0o600).open(to);
-    let output =
-        created.with_context(|| format!("{} cannot be created: name a new file", to.display()))?;
+    let output = created.map_err(|error| {
+        anyhow!("{} cannot be created ({error}): name a new file", to.display())
+    })?;
     let written = async {
         copy_stored(fs, &file, &output).await?;
         file.pieces.iter().try_for_each(|(offset, bytes)| output.write_all_at(bytes, *offset))?;

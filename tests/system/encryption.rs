@@ -263,13 +263,16 @@ fn any_two_of_three_monitors_open_the_key() {
     refused(&cluster, &["key", "load", &mistyped.to_string_lossy()], "second line");
     // Who cannot write for want of the key keeps its session, though another one waits.
     let (one, two) = (cluster.mnt(), cluster.add_mount());
-    fs::write(one.join("waits"), "for the key").expect("written");
     let sessions = || cluster.status()["clients"].clone();
     let before = sessions();
-    let reader = thread::spawn(move || fs::read_to_string(two.join("waits")));
+    let writers = [&one, &two].map(|mount| {
+        let path = mount.join("waits");
+        thread::spawn(move || fs::write(path, "for the key"))
+    });
     stays("nobody is evicted", EVICTION, || sessions() == before);
     cluster.have_done(&["key", "load", &key]);
-    assert_eq!(reader.join().expect("no panic").expect("read"), "for the key");
+    writers.into_iter().for_each(|writer| writer.join().expect("no panic").expect("written"));
+    assert_eq!(fs::read_to_string(two.join("waits")).expect("read"), "for the key");
     wait_for("the parts are dealt anew", PATIENCE, || {
         damaged.iter().all(|part| !part.exists()).then_some(())
     });

@@ -240,8 +240,10 @@ fn the_only_monitor_and_the_key_file_are_lost() {
     assert!(have_recovered(&root, &[]).contains("okapifs volume delete"));
     cluster.let_monitors_change();
     cluster.up();
+    wait_for("it takes writes", SLOW, || fs::write(other.join("probe"), "x").ok());
     // This write waits for the key, and its mount holds the file meanwhile.
-    wait_for("it takes writes", SLOW, || fs::write(other.join("contents/waits"), "x").ok());
+    let waits = other.join("contents/waits");
+    let waiting = std::thread::spawn(move || fs::write(waits, "x"));
     cluster.have_done(&["server", "allow-deleting", "--all"]);
 
     let refused = |words: &[&str], path: &Path, why: &str| {
@@ -273,6 +275,7 @@ fn the_only_monitor_and_the_key_file_are_lost() {
     for name in ["names", "contents"] {
         okapifs(&["volume", "delete", "--yes"], &mnt.join(name));
     }
+    waiting.join().expect("no panic").expect_err("its volume is gone");
     wait_until_ok(&root);
     cluster.have_done(&["key", "save", &new_key.to_string_lossy()]);
     refused(&["key", "load"], Path::new(&lost_key), "not the key of this cluster");

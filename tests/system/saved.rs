@@ -22,6 +22,10 @@ tests![
     sync_returns_while_the_daemon_is_stopped: Waits,
     the_sentinel_is_replaced_and_ends_with_its_mount: Waits,
     only_the_program_that_lost_its_lock_is_stopped: Waits,
+    only_the_mappings_of_a_program_that_lost_its_lock_are_parked: Waits,
+    a_journal_that_was_saved_already_leaves_nothing_parked: Waits,
+    a_read_only_mount_leaves_a_journal_whose_list_has_plain_names: Waits,
+    a_process_group_outside_the_mounts_namespace_can_create_files: Quick,
 ];
 
 const SOON: Duration = Duration::from_secs(60);
@@ -204,4 +208,78 @@ fn only_the_program_that_lost_its_lock_is_stopped() {
     shell(&cluster.mnt(), "! flock -n other true");
     assert_eq!(finish(innocent), "ended\n");
     assert_eq!(shell(&cluster.mnt(), "cat balance result"), "150\n101\n");
+}
+
+fn only_the_mappings_of_a_program_that_lost_its_lock_are_parked() {
+    let (cluster, mount) = start();
+    shell(&mount.at, "touch lock; echo 100 | tee balance result; sync .");
+    let job = |before: &str, file: &str| {
+        let work = "import mmap; m = mmap.mmap(7, 3); print(1, flush=True); open(0).read(); m[:] = bytes([55] * 3); m.flush()";
+        // The shell that opens the file has no lock.
+        let mut child =
+            spawn(&mount.at, &format!("exec 7<> {file}; {before} python3 -c '{work}' 2>&1 || true"));
+        assert_eq!(read_line(&mut child).trim(), "1");
+        child
+    };
+    let (loser, innocent) = (job("flock lock", "balance"), job("", "result"));
+    asleep(&mount, || {
+        drop(shell(&cluster.mnt(), "flock lock sh -c 'echo 150 1<> balance; sync balance'"))
+    });
+    // The next daemon does not know who has opened the files.
+    mount.crash();
+
+    assert_eq!(finish(innocent), "");
+    let said = finish(loser);
+    assert!(said.contains("Input/output error"), "{said}");
+    assert_eq!(shell(&cluster.mnt(), "cat balance result"), "150\n777\n");
+}
+
+fn a_journal_that_was_saved_already_leaves_nothing_parked() {
+    let (mut cluster, mount) = start();
+    shell(&mount.at, "echo old > edited; sync edited; mkdir new");
+    let work = "seq 9000 > edited; for n in $(seq 30); do echo $n > new/$n; done";
+    let come_back = go_offline(&cluster, || drop(shell(&mount.at, work)));
+    sync_sentinel(&mount);
+    let [path] = entries(&cluster).try_into().expect("one journal");
+    let journal = fs::read(&path).expect("read");
+    come_back();
+    wait_for("the copy is deleted", SOON, || entries(&cluster).is_empty().then_some(()));
+    // The power fails just before that deletion.
+    mount.kill_both();
+    fs::write(path, journal).expect("written");
+
+    let again = cluster.mount_root_with("nonempty");
+    assert_eq!(shell(&again, "cat edited new/* | wc -l"), "9030\n");
+    wait_for("nothing stays parked", SOON, || entries(&cluster).is_empty().then_some(()));
+}
+
+fn a_read_only_mount_leaves_a_journal_whose_list_has_plain_names() {
+    let (mut cluster, mount) = start();
+    cluster.save_key();
+    cluster.have_done(&[
+        "volume",
+        "create",
+        "--encrypt-names",
+        &format!("{}/private", mount.at.display()),
+    ]);
+    shell(&mount.at, "touch private/diary; sync private/diary");
+    let come_back = go_offline(&cluster, || drop(shell(&mount.at, "echo text > private/diary")));
+    shut_down(&mount);
+    come_back();
+
+    assert_eq!(shell(&cluster.mount_root_with("nonempty,ro"), "cat private/diary"), "");
+    let listed =
+        text(&cluster.okapifs(&["parked", "list", "--dir", &cluster.scratch().to_string_lossy()]));
+    assert!(listed.contains(" /private/diary "), "{listed}");
+}
+
+fn a_process_group_outside_the_mounts_namespace_can_create_files() {
+    let cluster = Cluster::new(3, 2, 1);
+    let script = format!(
+        "mkdir inner; {OKAPIFS} up cluster2 --mount inner --detach > /dev/null 2>&1; mkdir inner/new; set -C; for n in $(seq 30); do : > inner/new/$n; done; ls inner/new | wc -l"
+    );
+    let inside = "ip link set lo up; mount -t tmpfs none /run; sh -ec \"$0\"";
+    let mut unshare = Command::new("unshare");
+    unshare.args(["-npmf", "--kill-child", "--mount-proc", "sh", "-ec", inside, &script]);
+    assert_eq!(success(unshare.current_dir(cluster.scratch())), "30\n");
 }

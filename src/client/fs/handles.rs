@@ -62,18 +62,23 @@ impl Fs {
         Ok(handle)
     }
 
-    /// Closes a new handle for writing unless its data could be parked, which needs the key of an
-    /// encrypted volume.
+    /// Waits until the data of a new handle for writing could be parked, which needs the key of an
+    /// encrypted volume. It closes the handle if that fails.
     pub(super) async fn prepare_parking(
         &self,
         handle: Handle,
         volume: VolumeId,
     ) -> Result<(), Errno> {
-        let prepared = self.session.prepare_parking(volume).await;
-        if prepared.is_err() {
-            self.release(handle).await;
+        loop {
+            match self.session.prepare_parking(volume).await {
+                Ok(()) => return Ok(()),
+                Err(Errno::Unreachable) => {}
+                Err(errno) => {
+                    self.release(handle).await;
+                    return Err(errno);
+                }
+            }
         }
-        prepared
     }
 
     /// Waits until a [`read`](Self::read) of this range may fill the page cache. It may not while

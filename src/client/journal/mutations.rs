@@ -173,6 +173,11 @@ impl Journal {
             rows.remove::<OpsInDoubt>(());
         });
     }
+
+    /// Drops the deferred operation that a replay has found to be applied already.
+    pub(crate) fn drop_redone_op(&self) {
+        self.update(|rows| rows.drop_first_ops(1));
+    }
 }
 
 impl Rows {

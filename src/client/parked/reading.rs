@@ -69,7 +69,7 @@ fn files_in(dump: &Dump) -> io::Result<Vec<ParkedFile>> {
 fn read_old_file(path: &Path, numbers: &str) -> io::Result<ParkedFile> {
     let ino = numbers.split('-').next().and_then(|ino| ino.parse().ok()).ok_or_else(damaged)?;
     let (file, mut pieces) = (File::open(path)?, Vec::new());
-    for line in fs::read_to_string(path.with_extension("ranges"))?.lines() {
+    for line in fs::read_to_string(path.with_extension("ranges")).map_err(|_| damaged())?.lines() {
         let range = line.split_once(' ').and_then(|(offset, length)| {
             let (offset, length) = (offset.parse::<u64>().ok()?, length.parse::<u64>().ok()?);
             (offset.checked_add(length)? <= file.metadata().ok()?.len()).then_some((offset, length))

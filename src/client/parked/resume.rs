@@ -17,6 +17,8 @@ use tokio::time::{sleep, timeout};
 use super::entry::{self, Body, Entry, ParkedFile};
 use super::spool::{self, Spool};
 use crate::Fs;
+use crate::fs::OpenMode;
+use okapifs_protocol::types::Errno;
 use okapifs_protocol::types::level::PARKING_LEVEL;
 use okapifs_protocol::wire::metadata::MountTroubles;
 use okapifs_runtime::task;
@@ -55,6 +57,7 @@ impl Fs {
         let fs = Arc::clone(self);
         let replaying = task::spawn(async move {
             fs.end_parked_replay().await;
+            fs.discard_saved_files().await;
             remove(entry.path).await;
             drop(locked);
         });
@@ -127,6 +130,46 @@ impl Fs {
         }
         // Data that the cluster refuses is parked.
         self.sync_all().await.ok();
+    }
+
+    /// Deletes the parked files whose bytes are in the cluster. They look like conflicts if the
+    /// power has failed after their commit, but before the journal was deleted.
+    async fn discard_saved_files(&self) {
+        let dir = self.flusher.spool.dir.clone();
+        let Ok(Ok(mut entries)) = task::blocking(move || Entry::all(&dir)).await else { return };
+        let ours = &self.flusher.spool.owner;
+        entries.retain(|it| {
+            it.source().is_none() && it.header.as_ref().is_some_and(|it| it.owner == *ours)
+        });
+        for entry in entries {
+            let (key, path) = (entry.key(self).await, entry.path.clone());
+            if let Ok(Ok(files)) = task::blocking(move || entry.files(key.as_ref())).await
+                && let [file] = &files[..]
+                && self.has_stored(file).await == Ok(true)
+            {
+                remove(path).await;
+            }
+        }
+    }
+
+    async fn has_stored(&self, file: &ParkedFile) -> Result<bool, Errno> {
+        let handle = self
+            .open(file.ino, OpenMode { read: true, no_atime: true, ..OpenMode::default() })
+            .await?;
+        let compared = async {
+            for (offset, bytes) in &file.pieces {
+                let length = bytes.len().try_into().map_err(|_| Errno::Io)?;
+                if self.read(handle, *offset, length).await?.concat() != *bytes {
+                    return Ok(false);
+                }
+            }
+            self.fdatasync(handle).await?;
+            let size = self.getattr(file.ino).await?.size;
+            Ok(file.size().is_none_or(|parked| parked == size))
+        };
+        let is_stored = compared.await;
+        self.release(handle).await;
+        is_stored
     }
 
     /// Parks a copy of the journal, which is deleted once the cluster has its changes.
@@ -264,6 +307,6 @@ fn lock_and_read(path: PathBuf) -> io::Result<Option<(File, Vec<u8>)>> {
 async fn remove(path: PathBuf) {
     let removed = task::blocking(move || spool::remove(&path)).await;
     if let Err(error) = removed.map_err(io::Error::other).flatten() {
-        log::error!("a parked journal stays although it is not needed: {error}");
+        log::error!("a parked entry stays although it is not needed: {error}");
     }
 }

@@ -14,6 +14,7 @@ use okapifs_protocol::types::{Errno, FileKind, Ino, SessionId};
 use okapifs_protocol::wire::deferred_ops::DeferredOp;
 use okapifs_protocol::wire::lost_attrs::LostAttrs;
 use okapifs_protocol::wire::mutations::{HeldAttrs, Op, Reply};
+use okapifs_protocol::wire::queries::Query;
 use okapifs_runtime::sometimes;
 
 impl Reconnector {
@@ -37,12 +38,22 @@ impl Reconnector {
         match self.send(session, Op::Redo(op.clone())).await {
             Err(ChangeError::TryAgain) => Outcome::Interrupted,
             Ok(_) => Outcome::Applied,
+            Err(_) if self.was_made(&op).await => {
+                self.session.journal.drop_redone_op();
+                Outcome::Applied
+            }
             Err(ChangeError::Failed(Errno::Busy)) => {
                 self.lose_name(&op, "another machine has written to the file or has it open")
             }
             Err(ChangeError::IN_DOUBT) => self.lose_name(&op, Skip::InDoubt),
             Err(error) => self.lose_name(&op, error),
         }
+    }
+
+    /// Returns true if the inode that `op` makes exists. A parked journal can be older than the
+    /// cluster's state, because the power may have failed before it was deleted.
+    async fn was_made(&self, op: &DeferredOp) -> bool {
+        op.made().is_some() && self.session.ask_aside(Query::Attr { ino: op.ino() }).await.is_ok()
     }
 
     pub(super) async fn replay_attrs(

@@ -91,7 +91,7 @@ impl Session {
     }
 
     /// Sends one query that contains no names, and does not cache the reply.
-    pub(super) async fn ask_aside(&self, query: Query) -> Result<Answer, Errno> {
+    pub(crate) async fn ask_aside(&self, query: Query) -> Result<Answer, Errno> {
         self.ask_as_stored(vec![query]).await?.0.pop().unwrap_or(Err(Errno::Io))
     }
 

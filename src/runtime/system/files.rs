@@ -83,8 +83,9 @@ fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
             path.display()
         );
     }
-    file.write_all(bytes)?;
-    file.sync_all()?;
+    let written = file.write_all(bytes).and_then(|()| file.sync_all());
+    // A partial file would keep a full disk full.
+    written.inspect_err(|_| drop(std::fs::remove_file(&temporary)))?;
     std::fs::rename(&temporary, path)
 }
 

@@ -37,7 +37,7 @@ pub(super) fn parked(snapshot: &Snapshot) -> impl Iterator<Item = Reason> {
             _ => " --dir RUN_DIR/parked".to_owned(),
         };
         let why = format!(
-            "{host} has {} {PARKED}: run `okapifs parked list{option}` there, and write out or discard each",
+            "{host} has {} {PARKED}: run `okapifs parked list{option}` there, which says why",
             counted(files, "file")
         );
         Reason::warn("parked", why).about([host])
