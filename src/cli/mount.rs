@@ -22,7 +22,6 @@ pub(super) const EXIT_FAILURE: u8 = 32;
 /// dirsync (changes of names and attributes wait until they are durable), sync (writes do too),
 /// fsync_dir=names (an fsync of a directory does not wait for the data of files),
 /// inode32 (for 32-bit programs), idmap (allow idmapped mounts, for containers),
-/// map_acls (apply the client's --uid-map to the entries of ACLs too),
 /// nowalguard (unsafe: open SQLite databases in WAL mode that another mount is using),
 /// snapshot=NAME (mount that snapshot read-only), snapdir=NAME or
 /// snapdir=off (rename or hide .snapshot), memory=SIZE (for buffers and caches), log=FILE,

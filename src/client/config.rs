@@ -54,8 +54,6 @@ pub struct View {
     pub fsyncs_only_names: bool,
     /// Whether programs may open a SQLite database in WAL mode while another mount uses it.
     pub no_wal_guard: bool,
-    /// Whether the client's ID map also applies to the entries of ACLs.
-    pub maps_acls: bool,
     /// The directory that an earlier process has mounted. It may no longer have the configured
     /// path.
     pub root: Option<Ino>,

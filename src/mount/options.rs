@@ -134,7 +134,6 @@ pub const TABLE: &[(&str, Enforcer, Syntax)] = &[
     ("sync_on_close", Client, Switch(|to| to.sync_on_close = true)),
     ("fsync_dir", Client, Checked(Options::set_fsync_dir)),
     ("inode32", Client, Switch(|to| to.inode32 = true)),
-    ("map_acls", Client, Switch(|to| to.view.maps_acls = true)),
     ("nowalguard", Client, Switch(|to| to.view.no_wal_guard = true)),
     ("snapshot", Client, Checked(Options::set_snapshot)),
     ("snapdir", Client, Checked(Options::set_snapdir)),
@@ -155,6 +154,7 @@ pub const TABLE: &[(&str, Enforcer, Syntax)] = &[
     ("nolazytime", Neither, IGNORED),
     ("noiversion", Neither, IGNORED),
     ("nomand", Neither, IGNORED),
+    ("map_acls", Neither, IGNORED),
     ("allow_other", Neither, IGNORED),
     ("default_permissions", Neither, IGNORED),
     // The manual says that these have no effect.

@@ -23,7 +23,7 @@ tests![
     a_revoked_mount_parks_its_data_and_fails_syncs,
     du_omits_history_from_outside_the_subtree,
     a_mount_keeps_a_renamed_subtree_until_it_is_set_again,
-    map_acls_gives_an_entry_to_the_same_user_on_every_machine,
+    an_acl_gives_an_entry_to_the_same_user_on_every_machine,
 ];
 
 /// Returns a cluster, and a mount of the client `guest`, which is restricted to `/inbox`.
@@ -138,9 +138,9 @@ fn a_mount_keeps_a_renamed_subtree_until_it_is_set_again() {
     assert!(said.contains("no directory /renamed/file") && is_reported(), "{said}");
 }
 
-fn map_acls_gives_an_entry_to_the_same_user_on_every_machine() {
+fn an_acl_gives_an_entry_to_the_same_user_on_every_machine() {
     need(&["setfacl", "setpriv"]);
-    let (cluster, guest) = with_guest_that_has("--uid-map=1000:2000:2", "map_acls");
+    let (cluster, guest) = with_guest_that_has("--uid-map=1000:2000:2", "rw");
     let inbox = cluster.mnt().join("inbox");
     shell(&inbox, "umask 77; echo foreign > foreign; setfacl -m u:1001:r foreign");
     let share = "umask 77; echo own > own; setfacl -m u:1001:r own; setfacl -m u:5:r foreign

@@ -216,8 +216,10 @@ fn only_the_mappings_of_a_program_that_lost_its_lock_are_parked() {
     let job = |before: &str, file: &str| {
         let work = "import mmap; m = mmap.mmap(7, 3); print(1, flush=True); open(0).read(); m[:] = bytes([55] * 3); m.flush()";
         // The shell that opens the file has no lock.
-        let mut child =
-            spawn(&mount.at, &format!("exec 7<> {file}; {before} python3 -c '{work}' 2>&1 || true"));
+        let mut child = spawn(
+            &mount.at,
+            &format!("exec 7<> {file}; {before} python3 -c '{work}' 2>&1 || true"),
+        );
         assert_eq!(read_line(&mut child).trim(), "1");
         child
     };

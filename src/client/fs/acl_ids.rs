@@ -1,4 +1,4 @@
-//! Translates the named entries of ACLs, for the mount option `map_acls`.
+//! Translates the named entries of ACLs, for a client with an ID map.
 //!
 //! The caches and the journal hold ACLs as the cluster stores them, so an ACL is translated only
 //! where a program passes it or is checked against it.

@@ -30,7 +30,7 @@ mod writing;
 mod xattrs;
 
 use std::fmt;
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use bincode::{Decode, Encode};
 
@@ -87,7 +87,6 @@ pub struct Fs {
     status: cluster::LastAnswer,
     outlook: cluster::LastAnswer,
     started: OnceLock<Started>,
-    unmapped_acl_warning: Once,
 }
 
 /// The last attributes and space usage that the monitors reported for the mount's root.
@@ -166,7 +165,6 @@ impl Fs {
             status: cluster::LastAnswer::default(),
             outlook: cluster::LastAnswer::default(),
             started: OnceLock::new(),
-            unmapped_acl_warning: Once::new(),
         }
     }
 

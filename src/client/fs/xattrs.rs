@@ -109,29 +109,19 @@ impl Fs {
             return Ok(());
         }
         let (name, mut value) = (name.to_vec(), value.to_vec());
-        if is_acl(&name) {
-            match self.acl_ids() {
-                Some(ids) => ids.outgoing(&mut value)?,
-                None => self.warn_of_unmapped_acl(&value),
-            }
+        if is_acl(&name)
+            && let Some(ids) = self.acl_ids()
+        {
+            ids.outgoing(&mut value)?;
         }
         let op = Op::SetXattr { ino, name, value, mode, takes_setgid };
         self.change_inode(ino, &[], &op).await.map(drop)
     }
 
-    /// Returns the translation for ACLs, if the mount has the option `map_acls`.
+    /// Returns the translation for ACLs, if the client has an ID map.
     pub(super) fn acl_ids(&self) -> Option<AclIds> {
-        self.started().view.maps_acls.then(|| AclIds::new(self.session.id_map().policy()))
-    }
-
-    fn warn_of_unmapped_acl(&self, value: &[u8]) {
-        if !self.session.id_map().policy().id_map.is_empty()
-            && Acl::parse(value).is_some_and(|acl| acl.named().next().is_some())
-        {
-            self.unmapped_acl_warning.call_once(|| log::warn!(
-                "an ACL was stored without this client's ID map, so its entries may name other users on other machines: mount with the option map_acls, and set the ACL again"
-            ));
-        }
+        let map = self.session.id_map();
+        (!map.policy().id_map.is_empty()).then(|| AclIds::new(map.policy()))
     }
 
     /// Removes an extended attribute.
