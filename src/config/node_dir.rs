@@ -19,7 +19,7 @@
 //! roles and without `cluster.toml` and `ca`.
 
 use std::fs::{self, File, TryLockError};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
@@ -296,6 +296,24 @@ pub fn make_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
         .mode(mode)
         .create(path)
         .with_context(|| format!("directory {} cannot be created", path.display()))
+}
+
+/// Creates a directory for keys or users' data, and fails if other users could look into it.
+pub fn make_private_dir(path: &Path) -> anyhow::Result<()> {
+    make_dir(path, 0o700)?;
+    let is_private = || fs::metadata(path).is_ok_and(|found| found.mode() & 0o077 == 0);
+    // A filesystem without modes may refuse this, or ignore it.
+    if is_private()
+        || fs::set_permissions(path, fs::Permissions::from_mode(0o700)).is_ok() && is_private()
+    {
+        return Ok(());
+    }
+    // This removes only an empty directory.
+    fs::remove_dir(path).ok();
+    anyhow::bail!(
+        "all users could read {}, because its filesystem keeps no permissions: mount that with `-o umask=077`, or use ext4, XFS or btrfs",
+        path.display()
+    )
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 
 use okapifs_agent::stages::Role as UnitRole;
-use okapifs_config::node_dir::{AGENT, NodeDir, make_dir, server_name};
+use okapifs_config::node_dir::{AGENT, NodeDir, make_dir, make_private_dir, server_name};
 use okapifs_config::{
     AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, ServerFile, find, turn,
 };
@@ -153,7 +153,7 @@ pub fn add_servers(
 }
 
 pub(super) fn save_authority(ca: &Path, authority: &Authority) -> anyhow::Result<()> {
-    make_dir(ca, 0o700)?;
+    make_private_dir(ca)?;
     write_atomic(&ca.join("ca.crt"), authority.cert_pem().as_bytes(), PUBLIC)?;
     Ok(write_atomic(&ca.join("ca.key"), authority.key_pem().as_bytes(), SECRET)?)
 }
@@ -185,8 +185,8 @@ pub(super) fn issue(
         .issue(role, name, SystemClock::new().now())
         .with_context(|| format!("the certificate of {name} cannot be created"))?;
     // The directory is private, because shards contain the file data of all users.
-    make_dir(home, 0o700)?;
-    make_dir(&home.join("tls"), 0o700)?;
+    make_private_dir(home)?;
+    make_private_dir(&home.join("tls"))?;
     Ok(credentials::save(&home.join("tls"), authority.cert_pem(), &issued)?)
 }
 

@@ -13,7 +13,7 @@ use super::new_server::Kind;
 use super::rejoin::Disks;
 use super::{fast_server, moved_disks, new_monitor, new_server};
 use okapifs_config::address::NodeAddress;
-use okapifs_config::node_dir::{NodeDir, make_dir};
+use okapifs_config::node_dir::{NodeDir, make_private_dir};
 use okapifs_config::{AgentFile, ClientFile, ConfigFile, ServerFile};
 use okapifs_protocol::crypto::{Invited, Issued, NewKey, Token};
 use okapifs_protocol::types::TokenRole;
@@ -220,7 +220,7 @@ fn issued(joined: &Joined, number: usize, keys: &[NewKey]) -> Issued {
 }
 
 pub fn save(home: &Path, joined: &Joined, number: usize, keys: &[NewKey]) -> anyhow::Result<()> {
-    make_dir(&home.join("tls"), 0o700)?;
+    make_private_dir(&home.join("tls"))?;
     let issued = issued(joined, number, keys);
     Ok(credentials::save(&home.join("tls"), &joined.authority, &issued)?)
 }

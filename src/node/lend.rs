@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 
 use super::new_server;
 use okapifs_config::find::{self, Cluster};
-use okapifs_config::node_dir::make_dir;
+use okapifs_config::node_dir::{make_dir, make_private_dir};
 use okapifs_config::{ConfigFile, ServerFile};
 use okapifs_mount::lender::{Lender, LentDir};
 use okapifs_protocol::crypto::{Issued, NewKey};
@@ -50,7 +50,7 @@ pub async fn create(
         Response::Enrolled
     )?;
     let issued = Issued { cert_pem: enrolled.certificate, key_pem: key.key_pem() };
-    make_dir(&home.join("tls"), 0o700)?;
+    make_private_dir(&home.join("tls"))?;
     credentials::save(&home.join("tls"), &enrolled.authority, &issued)?;
     let port = ReservedPort::new(&format!("0.0.0.0:{PORT}"))
         .or_else(|_| ReservedPort::new("0.0.0.0:0"))?;

@@ -5,7 +5,7 @@ use anyhow::bail;
 use super::enroll::enroll;
 use super::ports;
 use okapifs_agent::stages::Role;
-use okapifs_config::node_dir::{NodeDir, make_dir};
+use okapifs_config::node_dir::{NodeDir, make_private_dir};
 use okapifs_config::{AgentFile, ConfigFile, MonitorFile, find};
 use okapifs_protocol::crypto::Issued;
 use okapifs_protocol::wire::trust::{Enrolled, Enrolling, monitor_name};
@@ -40,7 +40,7 @@ pub(crate) fn write(
     if home.exists() {
         bail!("{} already exists: remove it if that monitor is gone", home.display());
     }
-    make_dir(&home.join("tls"), 0o700)?;
+    make_private_dir(&home.join("tls"))?;
     credentials::save(&home.join("tls"), &enrolled.authority, issued)?;
     let agent = Some(AgentFile::load(&dir.agent())?.listen);
     MonitorFile { agent, ..MonitorFile::new(listen, enrolled.monitors.clone()) }.save(&home)

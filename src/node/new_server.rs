@@ -15,7 +15,7 @@ use super::enroll::enroll;
 use super::pool::Pool;
 use super::ports;
 use okapifs_agent::stages::Role;
-use okapifs_config::node_dir::{NodeDir, make_dir};
+use okapifs_config::node_dir::{NodeDir, make_private_dir};
 use okapifs_config::{ConfigFile, ServerFile, find, member_disk};
 use okapifs_protocol::crypto::Issued;
 use okapifs_protocol::wire::registry::FIRST_MACHINE;
@@ -103,7 +103,7 @@ fn write(
     if let Some(disk) = disk {
         put_on_disk(&home, disk)?;
     }
-    make_dir(&home.join("tls"), 0o700)?;
+    make_private_dir(&home.join("tls"))?;
     credentials::save(&home.join("tls"), &enrolled.authority, issued)?;
     let domain = match domain_beside(dir, &enrolled.name)?.or(known_domain(fleet, &enrolled.name)) {
         Some(domain) => domain,
@@ -119,7 +119,7 @@ pub fn put_on_disk(home: &Path, disk: &Path) -> anyhow::Result<()> {
     let name = home.file_name().expect("it is named as its server").to_string_lossy();
     refuse_unless_free(disk, &name)?;
     let there = std::path::absolute(disk)?.join(&*name);
-    make_dir(&there, 0o700)?;
+    make_private_dir(&there)?;
     std::os::unix::fs::symlink(&there, home)
         .with_context(|| format!("{} cannot be created", home.display()))
 }
@@ -142,7 +142,7 @@ pub fn refuse_unless_free(disk: &Path, name: &str) -> anyhow::Result<()> {
             there.display()
         );
     }
-    make_dir(&there, 0o700)?;
+    make_private_dir(&there)?;
     fs::remove_dir(&there).with_context(|| format!("{} cannot be written", disk.display()))
 }
 

@@ -12,7 +12,7 @@ use super::disks::{self, DiskServer};
 use super::{create, new_server, ports, rejoin, stop, systemd};
 use okapifs_agent::stages::Role as UnitRole;
 use okapifs_config::address::NodeAddress;
-use okapifs_config::node_dir::{NodeDir, make_dir};
+use okapifs_config::node_dir::{NodeDir, make_dir, make_private_dir};
 use okapifs_config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile, find};
 use okapifs_monitor::founding::MemberKey;
 use okapifs_monitor::namespace;
@@ -226,7 +226,7 @@ impl Recovery {
             fs::remove_dir_all(&home)
                 .with_context(|| format!("{} cannot be removed", home.display()))?;
         }
-        make_dir(&home, 0o700)?;
+        make_private_dir(&home)?;
         let lost = decision.lost.iter().flat_map(|name| plan.servers_called(name)).collect();
         let founder = Founder { name: &name, home: &home, neighbours: &neighbours, lost, progress };
         let id = recover::found(site, (&census, &plan), &signed, founder).await?;

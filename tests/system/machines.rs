@@ -16,7 +16,7 @@ use crate::common::wait_for;
 tests![
     a_static_program_loads_no_name_service_module,
     a_node_joins_with_its_stable_ipv6_address,
-    a_key_that_others_can_read_causes_a_warning,
+    a_disk_that_shows_keys_to_all_users_is_refused,
     setup_does_not_remove_the_helpers_of_the_package,
     setup_says_how_to_keep_updatedb_out,
     the_network_hook_suspends_only_before_sleep
@@ -102,7 +102,7 @@ fn a_node_joins_with_its_stable_ipv6_address() {
     assert!(settings.contains("[fd00::2]:"), "{settings}");
 }
 
-fn a_key_that_others_can_read_causes_a_warning() {
+fn a_disk_that_shows_keys_to_all_users_is_refused() {
     need_fuse();
     need(&["mkntfs", "ntfs-3g"]);
     let dir = tempfile::tempdir().expect("temporary directory");
@@ -112,14 +112,22 @@ fn a_key_that_others_can_read_causes_a_warning() {
     success(Command::new("mkntfs").args(["--force", "--fast"]).arg(&image));
     success(Command::new("ntfs-3g").args([&image, &disk]));
     let _unmount = CleanUp::new("umount", "--lazy", &disk);
-    let warns = |node: &Path| {
-        let init = ["init", "--no-start", "--listen", "127.0.0.1:0"];
-        let output = Command::new(OKAPIFS).args(init).arg(node).output().expect("run");
-        assert!(output.status.success(), "{}", text(&output));
-        text(&output).contains("other users can read the key")
+    let init = |node: &Path, disks: &[&Path]| {
+        let mut init = Command::new(OKAPIFS);
+        init.args(["init", "--no-start", "--listen", "127.0.0.1:0"]).arg(node);
+        init.args(disks.iter().map(|disk| format!("--disk={}", disk.display())));
+        init.output().expect("run")
     };
-    assert!(warns(&disk.join("node")));
-    assert!(!warns(&dir.path().join("node")));
+    let node = dir.path().join("node");
+    for output in [init(&disk.join("node"), &[]), init(&node, &[&disk])] {
+        assert!(
+            !output.status.success() && text(&output).contains("umask=077"),
+            "{}",
+            text(&output)
+        );
+    }
+    assert_eq!(success(Command::new("find").arg(&disk).args(["-name", "*.key"])), "");
+    assert!(init(&node, &[]).status.success());
 }
 
 fn setup(root: &Path, more: &[&str]) {
