@@ -1,7 +1,7 @@
 //! `okapifs setup`: installs OkapiFS from the binary alone, without a source checkout.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -29,7 +29,8 @@ const PACKAGED: &str = "usr/bin/okapifs";
 ///
 /// Installs this program, the mount helpers, systemd units, manual pages and shell completions. The
 /// mount helpers go to /sbin, a sleep hook goes to /etc/NetworkManager, and everything else goes to
-/// /usr/local. The command starts and stops nothing, and the previous release can keep running.
+/// /usr/local. It also adds OkapiFS to PRUNEFS in /etc/updatedb.conf. The command starts
+/// and stops nothing, and the previous release can keep running.
 /// It refuses to install beside a running cluster of an older release.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
@@ -91,22 +92,40 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             "installed in {places}; next: okapifs up, init or join; where an older one runs, okapifs upgrade"
         ),
     });
-    // The file exists only where locate is installed.
-    let updatedb = root.join("etc/updatedb.conf");
-    if !arguments.remove && fs::read_to_string(&updatedb).is_ok_and(|it| !prunes_okapifs(&it)) {
-        print::note(format_args!(
-            "add fuse.okapifs to PRUNEFS in {}, or updatedb will scan the cluster daily and store its file names, even those of encrypted volumes, on this machine",
-            updatedb.display()
-        ));
-    }
-    Ok(())
+    prune(&root.join("etc/updatedb.conf"), !arguments.remove || keeps_helpers)
 }
 
-/// Returns true if this updatedb.conf(5) excludes OkapiFS mounts.
-fn prunes_okapifs(settings: &str) -> bool {
-    let lines = settings.lines().filter(|line| line.trim_start().starts_with("PRUNEFS"));
-    let mut types = lines.filter_map(|line| line.split('"').nth(1)).flat_map(str::split_whitespace);
-    types.any(|name| name.eq_ignore_ascii_case("fuse.okapifs"))
+/// Changes whether updatedb(8) skips OkapiFS mounts. It would scan the cluster daily, and store
+/// even the names of encrypted volumes. The file exists only where locate is installed.
+fn prune(settings: &Path, is_pruned: bool) -> anyhow::Result<()> {
+    let Ok(path) = settings.canonicalize() else { return Ok(()) };
+    let edit = || {
+        let (old, mode) = (fs::read(&path)?, fs::metadata(&path)?.mode() & 0o7777);
+        let new = with_pruning(&old, is_pruned);
+        if new == old { Ok(()) } else { write_atomic(&path, &new, mode) }
+    };
+    edit().with_context(|| format!("set fuse.okapifs in PRUNEFS in {} by hand", path.display()))
+}
+
+/// Returns an updatedb.conf(5) whose PRUNEFS has or lacks OkapiFS. All other bytes stay.
+fn with_pruning(settings: &[u8], is_pruned: bool) -> Vec<u8> {
+    const TYPE: &[u8] = b"fuse.okapifs";
+    let mut lines = Vec::from_iter(settings.split(|byte| *byte == b'\n').map(<[u8]>::to_vec));
+    let Some(line) = lines.iter_mut().find(|it| it.trim_ascii_start().starts_with(b"PRUNEFS"))
+    else {
+        let added: &[u8] = if is_pruned { b"\nPRUNEFS=\"fuse.okapifs\"\n" } else { b"" };
+        return [settings, added].concat();
+    };
+    if let [before, types, after] = Vec::from_iter(line.splitn(3, |byte| *byte == b'"'))[..] {
+        let mut types = Vec::from_iter(types.split(|byte| *byte == b' '));
+        if !is_pruned {
+            types.retain(|name| *name != TYPE);
+        } else if !types.iter().any(|name| name.eq_ignore_ascii_case(TYPE)) {
+            types.push(TYPE);
+        }
+        *line = [before, &types.join(&b' '), after].join(&b'"');
+    }
+    lines.join(&b'\n')
 }
 
 /// Returns the files to install. The binary comes last, so that a failed removal can be run again.

@@ -18,7 +18,7 @@ tests![
     a_node_joins_with_its_stable_ipv6_address,
     a_disk_that_shows_keys_to_all_users_is_refused,
     setup_does_not_remove_the_helpers_of_the_package,
-    setup_says_how_to_keep_updatedb_out,
+    setup_keeps_updatedb_out,
     the_network_hook_suspends_only_before_sleep
 ];
 
@@ -147,16 +147,20 @@ fn setup_does_not_remove_the_helpers_of_the_package() {
     }
 }
 
-fn setup_says_how_to_keep_updatedb_out() {
+fn setup_keeps_updatedb_out() {
     let root = tempfile::tempdir().expect("temporary directory");
     fs::create_dir(root.path().join("etc")).expect("made");
-    let advises = |settings: &str| {
-        fs::write(root.path().join("etc/updatedb.conf"), settings).expect("written");
-        let output = Command::new(OKAPIFS).args(["setup", "--root"]).arg(root.path()).output();
-        text(&output.expect("the program can be run")).contains("add fuse.okapifs to PRUNEFS")
+    let path = root.path().join("etc/updatedb.conf");
+    let settings = |types: &str| {
+        [b"# caf\xe9 PRUNEFS=\"fuse.okapifs\"\nPRUNEFS = \"", types.as_bytes(), b"\"\n"].concat()
     };
-    assert!(advises("# PRUNEFS=\"fuse.okapifs\"\nPRUNEFS=\"nfs okapifs\"\n"));
-    assert!(!advises("PRUNEFS = \"nfs fuse.okapifs\"\n"));
+    fs::write(&path, settings("nfs okapifs")).expect("written");
+    for _ in 0..2 {
+        setup(root.path(), &[]);
+        assert_eq!(fs::read(&path).expect("read"), settings("nfs okapifs fuse.okapifs"));
+    }
+    setup(root.path(), &["--remove"]);
+    assert_eq!(fs::read(&path).expect("read"), settings("nfs okapifs"));
 }
 
 fn the_network_hook_suspends_only_before_sleep() {
