@@ -77,7 +77,7 @@ impl Leadership {
     ) -> Result<(), Refusal> {
         let (now, latest) = (self.clock.monotonic(), query::op_seq(&*self.store)?);
         planner.reasons.note_free(self.state.lock().servers.free_by_class(), now);
-        let monitors_are_short = self.member.short_of_room.load(Ordering::Relaxed);
+        let monitors_are_short = super::room::is_short_with_all(self.member.id, &self.group());
         let is_short = monitors_are_short || self.state.lock().servers.is_short();
         if !is_short && surveyed.is_some_and(|(seen, next)| seen == latest || now < next) {
             return Ok(());

@@ -20,6 +20,16 @@ const VOTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns true if changes that grow the metadata must be refused. `me` is the leader.
 pub(crate) fn is_short(me: MonitorId, group: &Group) -> bool {
+    lacks_majority(me, group, VOTER_TIMEOUT)
+}
+
+/// Returns true if the shortage would last even if all absent voters returned. Only such a shortage
+/// may cost history.
+pub(crate) fn is_short_with_all(me: MonitorId, group: &Group) -> bool {
+    lacks_majority(me, group, Duration::MAX)
+}
+
+fn lacks_majority(me: MonitorId, group: &Group, timeout: Duration) -> bool {
     let room = |id: &MonitorId| match group.heard.get(id) {
         _ if *id == me => group.room,
         Some(heard) => heard.room,
@@ -27,7 +37,7 @@ pub(crate) fn is_short(me: MonitorId, group: &Group) -> bool {
         None => DiskRoom::Enough,
     };
     let counts = |id: &&MonitorId| {
-        let silent = group.heard.get(id).is_some_and(|heard| heard.silent >= VOTER_TIMEOUT);
+        let silent = group.heard.get(id).is_some_and(|heard| heard.silent >= timeout);
         room(id) == DiskRoom::Enough && (**id == me || !silent)
     };
     let is_majority = |set: &BTreeSet<MonitorId>| 2 * set.iter().filter(counts).count() > set.len();
@@ -95,6 +105,13 @@ mod tests {
         let mut begins = group(Enough, &[(0, Reserve), (0, Enough)]);
         begins.heard.remove(&MonitorId(3));
         assert!(!is_short(MonitorId(1), &begins), "not heard of yet");
+    }
+
+    #[test]
+    fn a_shortage_that_a_return_would_end_costs_no_history() {
+        let lasts = |others| is_short_with_all(MonitorId(1), &group(Enough, others));
+        assert!(!lasts(&[(0, Reserve), (900, Enough)]));
+        assert!(lasts(&[(0, Reserve), (900, Reserve)]));
     }
 
     #[test]
