@@ -42,6 +42,7 @@ pub use job::Job;
 pub use record::{forget, is_recorded, unschedule};
 pub(crate) use report::{Progress, Report};
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
@@ -131,6 +132,7 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     } else if !has_base {
         state.doubts.add_tree(Path::new(""), Check::Content);
     }
+    keep_private(job, &destination)?;
     notes::print(job, &destination, &volumes, lacks_writes)?;
     let (ledger, renames) = plan(job, &destination, &diff, &mut state);
     (state.origin, state.base) = (origin, name);
@@ -156,6 +158,23 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
         destination.expire()?;
     }
     Ok(report)
+}
+
+/// Closes the mirror's top directory if only the directories above the source keep other users out.
+fn keep_private(job: &Job<'_>, destination: &Destination<'_>) -> anyhow::Result<()> {
+    let is_open = |dir: &Path| dir.metadata().is_ok_and(|found| found.mode() & 0o001 != 0);
+    let is_reachable = |path: &Path| {
+        Ok::<_, std::io::Error>(path.canonicalize()?.ancestors().skip(1).all(is_open))
+    };
+    let mode = job.source.metadata()?.mode() & 0o7777;
+    if mode & 0o011 != 0 && !is_reachable(&job.source)? && is_reachable(&job.destination)? {
+        destination.keep_top_private()?;
+        print::note(format_args!(
+            "{} gets mode 700 instead of {mode:o}, because the source is in a private directory",
+            quoted(&job.destination)
+        ));
+    }
+    Ok(())
 }
 
 /// Loads the state, and finishes the renames of an interrupted run.

@@ -1,8 +1,6 @@
 //! Tells the user what a run leaves out, and who can read the copy.
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 
 use super::destination::{Destination, HOME};
 use super::job::Job;
@@ -33,12 +31,6 @@ pub(super) fn print(
             "the copy of an encrypted volume is plain, unless {shown} is on an encrypted disk or volume"
         ));
     }
-    if is_open(&source) && !is_reachable(&source) && is_reachable(&job.destination.canonicalize()?)
-    {
-        note(format_args!(
-            "only the directories above the source keep other users out of it: put {shown} into a private directory too"
-        ));
-    }
     let mountpoints = BTreeSet::from_iter(MountEntry::all()?.into_iter().map(|it| it.mountpoint));
     for inner in mountpoints.iter().filter(|at| at.starts_with(&source) && **at != source) {
         note(format_args!(
@@ -47,13 +39,4 @@ pub(super) fn print(
         ));
     }
     Ok(())
-}
-
-/// Returns true if every user may enter a directory.
-fn is_open(dir: &Path) -> bool {
-    dir.metadata().is_ok_and(|found| found.mode() & 0o001 != 0)
-}
-
-fn is_reachable(path: &Path) -> bool {
-    path.ancestors().skip(1).all(is_open)
 }

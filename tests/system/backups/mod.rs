@@ -39,6 +39,7 @@ tests![
     sources::no_user_or_mount_stops_the_rest_of_a_mirror,
     sources::a_restricted_client_reads_a_file_whose_first_name_is_elsewhere,
     sources::a_copy_is_closed_before_it_gets_private_content,
+    sources::the_mirror_of_a_source_in_a_private_directory_is_private,
     sources::records_and_logs_keep_encrypted_names_private,
     sources::the_manual_restores_a_mirror_into_a_new_cluster,
     destinations::files_that_are_missing_from_a_copy_return,

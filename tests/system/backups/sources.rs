@@ -123,3 +123,17 @@ pub(super) fn the_manual_restores_a_mirror_into_a_new_cluster() {
     );
     assert_eq!(shell(&new.mnt(), &compare), "1\trestored/moved/v/holes\n");
 }
+
+pub(super) fn the_mirror_of_a_source_in_a_private_directory_is_private() {
+    let cluster = Cluster::new(3, 2, 1);
+    shell(&cluster.mnt(), "mkdir -m 700 home; mkdir -m 755 home/photos");
+    let (source, disk) =
+        (cluster.mnt().join("home/photos"), tempfile::tempdir().expect("temporary directory"));
+    shell(disk.path(), "chmod 755 .");
+    // The second run copies the top directory's attributes again.
+    for name in ["first", "second"] {
+        shell(&source, &format!("echo text > {name}"));
+        mirror(&source, &disk.path().join("copy"), &[]);
+        assert_eq!(shell(disk.path(), &format!("stat -c %a copy; cat copy/{name}")), "700\ntext\n");
+    }
+}

@@ -74,6 +74,17 @@ impl Destination<'_> {
         self.set_mode(&copy, mode & 0o700).map_err(self.root.error(path))
     }
 
+    /// Leaves the top directory to its owner alone, whatever the source's mode is.
+    pub(in crate::mirror) fn keep_top_private(&self) -> Result<(), PathError> {
+        let top = self.root.metadata("")?;
+        self.private_top.get_or_init(|| (top.dev(), top.ino()));
+        self.close(Path::new(""))
+    }
+
+    fn is_private_top(&self, copy: &Metadata) -> bool {
+        self.private_top.get() == Some(&(copy.dev(), copy.ino()))
+    }
+
     /// Returns true if a copy has the owner, mode and mtime that it can have.
     pub(in crate::mirror) fn has_attributes(
         &self,
@@ -115,7 +126,8 @@ impl Destination<'_> {
             return Err(io::Error::other("the destination has not stored all of its bytes"));
         }
         losses.extend((owner(&is) != owner(was)).then_some(Loss::Owner));
-        losses.extend((is.mode() != was.mode() && !was.is_symlink()).then_some(Loss::Mode));
+        let keeps_mode = !was.is_symlink() && !self.is_private_top(&is);
+        losses.extend((keeps_mode && is.mode() != was.mode()).then_some(Loss::Mode));
         losses.extend((!self.abilities.has_mtime(&is, was)).then_some(Loss::Time));
         Ok(losses)
     }
@@ -151,6 +163,9 @@ impl Destination<'_> {
         if copy.uid() != wanted.file.uid() {
             mode = without_owner(mode);
         }
+        if self.is_private_top(copy) {
+            mode &= !0o077;
+        }
         mode | self.own_access(copy)
     }
 
@@ -184,8 +199,9 @@ impl Destination<'_> {
             return Ok(wanted.xattrs.keys().cloned().collect());
         };
         let (path, mut lost) = (by_descriptor(copy), BTreeSet::new());
-        // An ACL would give its entry for the group to the wrong group.
-        let is_safe = |name: &OsStr| name.as_bytes() != ACCESS_ACL || is.gid() == wanted.file.gid();
+        // An ACL would give its entry for the group to the wrong group, or open a private top.
+        let may_have_acl = is.gid() == wanted.file.gid() && !self.is_private_top(is);
+        let is_safe = |name: &OsStr| name.as_bytes() != ACCESS_ACL || may_have_acl;
         let mut extra = unless_refused(xattr_names(&path))?.unwrap_or_default();
         extra.retain(|name| !own.contains(name));
         // XFS lists its ACLs a second time.

@@ -39,6 +39,7 @@ pub(super) use room::Neighbours;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 
 use self::abilities::Abilities;
@@ -62,6 +63,8 @@ pub(super) struct Destination<'a> {
     spellings: Spellings,
     /// Set once a copy could not be moved out of the state directory, as in a pool of disks.
     stages_beside: AtomicBool,
+    /// The device and inode of the top directory, if it must be more private than the source.
+    private_top: OnceLock<(u64, u64)>,
     pub(super) abilities: Abilities,
 }
 
@@ -104,7 +107,18 @@ impl<'a> Destination<'a> {
         let (moving, abilities) = (home.dir("moving")?, abilities?);
         // Filesystems without hard links have no inodes, and invent their number.
         room.has_inodes = abilities.hard_links;
-        Ok(Self { root, home, staging, moving, room, spellings, stages_beside, abilities })
+        let private_top = OnceLock::new();
+        Ok(Self {
+            root,
+            home,
+            staging,
+            moving,
+            room,
+            spellings,
+            stages_beside,
+            private_top,
+            abilities,
+        })
     }
 
     /// Returns the state, or `None` if it is missing or damaged. All attributes are in doubt if the
