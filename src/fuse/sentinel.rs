@@ -12,8 +12,10 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
@@ -39,7 +41,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The mount, which ends when this is dropped.
 pub struct Holder {
-    files: Vec<File>,
+    /// Sends each file to dirty to the thread that has the files open, and receives the result.
+    writer: Option<(Sender<u8>, Receiver<io::Result<()>>)>,
     root: OwnedFd,
 }
 
@@ -77,7 +80,7 @@ impl Holder {
         fsconfig_create(context.as_fd())?;
         let root =
             fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-        Ok((Self { files: Vec::new(), root }, device))
+        Ok((Self { writer: None, root }, device))
     }
 
     /// Makes the next sync(2) wait. The mount must be served by now.
@@ -85,19 +88,48 @@ impl Holder {
         if has_syncfs() {
             return Ok(rustix::fs::fstatfs(&self.root).map(drop)?);
         }
-        for name in FILES {
-            let flags = OFlags::RDWR | OFlags::CLOEXEC;
-            self.files.push(openat(&self.root, name.to_string(), flags, Mode::empty())?.into());
-        }
+        let ((orders, ordered), (done, results)) = (channel(), channel());
+        let root = self.root.as_raw_fd();
+        thread::Builder::new().name("sentinel files".to_owned()).spawn(move || {
+            let opened = open_privately(root);
+            for file in ordered {
+                let written = match &opened {
+                    Ok(files) => files[usize::from(file != FILES[0])].write_all_at(b"x", 0),
+                    Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
+                };
+                // If the holder has gone, the loop ends.
+                done.send(written).ok();
+            }
+        })?;
+        self.writer = Some((orders, results));
         self.dirty(FILES[0])
     }
 
     pub fn dirty(&self, file: u8) -> io::Result<()> {
-        let mut files = FILES.iter().zip(&self.files);
-        files
-            .find(|(name, _)| **name == file)
-            .map_or(Ok(()), |(_, file)| file.write_all_at(b"x", 0))
+        let Some((orders, results)) = &self.writer else { return Ok(()) };
+        orders.send(file).map_err(io::Error::other)?;
+        results.recv().map_err(io::Error::other)?
     }
+}
+
+/// Opens the files in a descriptor table that only this thread has.
+///
+/// A child would otherwise inherit them, and closing them at its exec waits for a running sync(2).
+/// That child may be the very daemon for which sync(2) waits.
+fn open_privately(root: RawFd) -> io::Result<Vec<File>> {
+    let number = root.cast_unsigned();
+    for (first, last) in [(number + 1, u32::MAX), (0, number - 1)] {
+        // SAFETY: only this thread's copies are closed, and it uses none of them.
+        if unsafe { libc::syscall(libc::SYS_close_range, first, last, libc::CLOSE_RANGE_UNSHARE) }
+            != 0
+        {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    // SAFETY: this thread's copy stays open until the thread ends.
+    let root = unsafe { BorrowedFd::borrow_raw(root) };
+    let open = |name: &u8| Ok(openat(root, name.to_string(), OFlags::RDWR, Mode::empty())?.into());
+    FILES.iter().map(open).collect()
 }
 
 /// Returns the path of a loop device that disappears once it is closed and unmounted.

@@ -20,6 +20,7 @@ tests![
     synced_files_survive_a_power_cut: Quick,
     sync_parks_a_copy_until_the_cluster_is_back: Waits,
     sync_returns_while_the_daemon_is_stopped: Waits,
+    a_daemon_restarts_while_sync_waits_for_it: Waits,
     the_sentinel_is_replaced_and_ends_with_its_mount: Waits,
     only_the_program_that_lost_its_lock_is_stopped: Waits,
     only_the_mappings_of_a_program_that_lost_its_lock_are_parked: Waits,
@@ -163,6 +164,26 @@ fn sync_returns_while_the_daemon_is_stopped() {
     send(daemon, libc::SIGCONT);
     come_back();
     assert_eq!(shell(&mount.at, "sync file; cat file"), "unsaved\n");
+}
+
+/// Before Linux 6.18, the new daemon's exec could wait for the sync.
+fn a_daemon_restarts_while_sync_waits_for_it() {
+    let (mut cluster, mount) = start();
+    let (keeper, daemon, helper) = (mount.keeper(), mount.daemon(), helper_of(&mount));
+    let threads = || fs::read_dir(format!("/proc/{helper}/task")).expect("listed").count();
+    let idle = threads();
+    shell(&mount.at, "echo unsaved > file");
+    send(keeper, libc::SIGSTOP);
+    send(daemon, libc::SIGKILL);
+    std::thread::scope(|scope| {
+        let syncing = scope.spawn(|| sync_sentinel(&mount));
+        wait_for("the helper waits", SOON, || {
+            (threads() > idle || syncing.is_finished()).then_some(())
+        });
+        send(keeper, libc::SIGCONT);
+    });
+    mount.kill_both();
+    assert_eq!(shell(&cluster.mount_root_with("nonempty"), "cat file"), "unsaved\n");
 }
 
 fn the_sentinel_is_replaced_and_ends_with_its_mount() {
