@@ -243,7 +243,7 @@ impl<V: Visitor> Filesystem for Sentinel<V> {
     ) {
         self.visitor.dirty(FILES[usize::from(ino.0 == u64::from(FILES[0]))]);
         let done = move || reply.attr(&FOR_EVER, &attr(ino));
-        // The holder and its children also write the mtime back, when they close the files.
+        // The holder also writes the mtime back, when it closes the files.
         match by.pid() == 0 || proc::is_kernel_thread(by.pid()) {
             true => self.visitor.sync(Box::new(done)),
             false => done(),

@@ -131,7 +131,10 @@ impl Plan {
         };
         let count = 2 + random.below(3) as usize;
         let fits = |spec: &Spec| !shape.avoids_conflicts || spec.takes_locks();
-        let programs = Vec::from_iter(repeat_with(|| Spec::new(random)).filter(fits).take(count));
+        // Before level 7, a volume at its quota refuses mapped pages.
+        let suits_level = |spec: &Spec| held_level.is_none() || !spec.maps_beyond_quota();
+        let drawn = repeat_with(|| Spec::new(random)).filter(fits).filter(suits_level);
+        let programs = Vec::from_iter(drawn.take(count));
         let has_small_sizes = random.below(2) == 0;
         // A mount has only 10 s to save its changes before it becomes read-only (docs/access.md).
         let may_stall = bound_ms.is_none() && day != 7;

@@ -246,7 +246,7 @@ fn only_the_mappings_of_a_program_that_lost_its_lock_are_parked() {
     };
     let (loser, innocent) = (job("flock lock", "balance"), job("", "result"));
     asleep(&mount, || {
-        drop(shell(&cluster.mnt(), "flock lock sh -c 'echo 150 1<> balance; sync balance'"))
+        drop(shell(&cluster.mnt(), "flock lock sh -c 'echo 150 1<> balance; sync balance'"));
     });
     // The next daemon does not know who has opened the files.
     mount.crash();

@@ -24,6 +24,7 @@ use super::cluster::Cluster;
 use super::faults::{Fault, Kind};
 use okapifs_monitor::namespace::query;
 use okapifs_protocol::types::{ServerState, StripeRecord};
+use okapifs_protocol::wire::admin::PARKED;
 use okapifs_runtime::sim::marks::LEADS;
 use okapifs_runtime::sim::net::Flaw;
 use okapifs_runtime::sim::{DiskErrors, world};
@@ -97,7 +98,9 @@ impl Lasting {
         administrator::allow_deleting(cluster).await;
         eventually(Checker::Liveness, async || {
             let reasons = cluster.admin.status().await?.reasons;
-            ensure!(reasons.iter().all(|why| usual.contains(why)), "status says {reasons:?}");
+            // A mount whose writes wait can be evicted, and its conflicts stay parked.
+            let is_expected = |why: &String| usual.contains(why) || why.contains(PARKED);
+            ensure!(reasons.iter().all(is_expected), "status says {reasons:?}");
             Ok(())
         })
         .await;

@@ -165,6 +165,10 @@ impl Spec {
         self.volume.is_some_and(|volume| volume.quota_bytes.is_some())
     }
 
+    pub(super) fn maps_beyond_quota(&self) -> bool {
+        matches!(self.work, Work::Mapping) && self.has_byte_quota()
+    }
+
     /// These programs are also the only ones that can avoid conflicts.
     pub(super) fn takes_locks(&self) -> bool {
         match &self.work {

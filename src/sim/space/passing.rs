@@ -1,5 +1,6 @@
 //! A passing or self-made shortage, which must neither drop history nor fail a write.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use futures::future::join3;
@@ -41,11 +42,14 @@ impl Passing {
                 .fail(format_args!("{free_bytes} bytes were free, but {fault} has {what}"))
         };
 
+        // After a whole drain a shortage can be real, which `drops::watch` judges.
+        let has_drained = Cell::new(false);
         let meanwhile = async {
             if self.has_election {
                 cluster.leader().restart().await;
             }
             sleep(Duration::from_secs(self.lasts_s)).await;
+            has_drained.set(!truth::drained(cluster).is_empty());
         };
         let start = self.writes_after_s.map(Duration::from_secs);
         let write = async {
@@ -62,7 +66,7 @@ impl Passing {
         };
         join3(Box::pin(fault.during(cluster, meanwhile)), write, back_up).await;
         sleep(AFTERMATH).await;
-        if drops::count(cluster) > before {
+        if drops::count(cluster) > before && !has_drained.get() {
             fail("dropped history");
         }
     }

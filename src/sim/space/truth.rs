@@ -2,7 +2,8 @@
 
 use crate::cluster::Cluster;
 use okapifs_monitor::namespace::query;
-use okapifs_protocol::types::space::raw_room;
+use okapifs_protocol::types::ServerDuty;
+use okapifs_protocol::types::space::{raw_room, severe_bytes};
 use okapifs_protocol::wire::servers::Usage;
 use okapifs_runtime::sim::disk::SimDisk;
 
@@ -10,11 +11,20 @@ pub(super) fn disk(cluster: &Cluster, server: &str) -> SimDisk {
     cluster.host(server).machine.disk(&cluster.dir.of(server))
 }
 
-/// Returns how many raw bytes of new data fit on the main servers, whether they run or not.
+/// Returns how many raw bytes of new data fit on the main servers, whether they run or not,
+/// unless they are [`drained`].
 pub(super) fn free_bytes(cluster: &Cluster) -> u64 {
     let volumes = cluster.newest(query::volume_entries).expect("it is in memory");
     let parity = volumes.iter().map(|volume| volume.width.parity).max();
-    free_bytes_without(cluster, &[], parity.expect("the root is a volume"))
+    free_bytes_without(cluster, &drained(cluster), parity.expect("the root is a volume"))
+}
+
+/// Returns the servers whose drain has finished. The operator has given their space up.
+pub(super) fn drained(cluster: &Cluster) -> Vec<String> {
+    let servers = cluster.newest(query::servers).expect("it is in memory").into_iter();
+    let draining = servers.filter(|(_, it)| it.duty == ServerDuty::Drain).map(|(_, it)| it.name);
+    // A server without shards still has a few small files.
+    draining.filter(|name| disk(cluster, name).true_usage().0 < severe_bytes() / 16).collect()
 }
 
 /// Like [`free_bytes`], without these servers and for this parity.
