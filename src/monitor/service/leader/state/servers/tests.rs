@@ -702,9 +702,9 @@ fn three_unanswered_rounds_cause_a_doubt_that_changes_no_placement() {
     assert_eq!((servers.placement(), servers.losses(), servers.hosts()), before);
     // The server may have come back during a round, so one round proves nothing about a path.
     for second in [15, 20, 25] {
-        assert!(servers.failing_paths(ONE).is_empty());
         ping_round(&mut servers, second, &[UNANSWERED, Echo::Answered]);
         assert_eq!(servers.doubt(ONE), None);
+        assert_eq!(servers.failing_paths(ONE).is_empty(), second < 25);
     }
     assert_eq!(Vec::from_iter(servers.failing_paths(ONE).into_keys()), [MonitorId(1)]);
 }
