@@ -15,7 +15,8 @@ use okapifs_protocol::types::space::severe_bytes;
 use okapifs_runtime::sim::marks::{ASKS_FOR_SPACE, GIVES_WAY, PLACED};
 use okapifs_runtime::sim::world;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// In a whole second, a writer can cause a shortage and a drop can end it.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The leader may act on a state or a request that is this old.
 const DELAY_MAX: Duration = Duration::from_secs(10);
 /// A shortage is real if the volumes have grown within this time ...
