@@ -46,7 +46,7 @@ pub struct Holder {
     root: OwnedFd,
 }
 
-/// What a sentinel's server is asked to do.
+/// The callbacks through which a sentinel's server handles the kernel's requests.
 pub trait Visitor: Send + Sync + 'static {
     /// Has the holder [dirty](Holder::dirty) this file.
     fn dirty(&self, file: u8);

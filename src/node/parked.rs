@@ -33,7 +33,7 @@ pub struct Spools {
 }
 
 impl Spools {
-    /// Reads `dir`, or else the default spool and that of the cluster's node on this machine.
+    /// Reads the entries in `dir`. Without it, reads the default spool and the local node's spool.
     pub fn read(dir: Option<PathBuf>, cluster: anyhow::Result<Cluster>) -> anyhow::Result<Self> {
         if let Some(dir) = &dir {
             ensure!(dir.is_dir(), "{} is not a directory: see `okapifs status`", dir.display());

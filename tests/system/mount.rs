@@ -545,7 +545,7 @@ fn is_mounted(at: &Path) -> bool {
     table.contains(&format!(" {} ", at.display()))
 }
 
-/// What the cluster did not take is parked, and saved by the next mount.
+/// The mount parks its unsaved changes, and the next mount saves them.
 fn unmounting_finishes_while_the_cluster_is_unreachable() {
     let mut cluster = Cluster::new(3, 2, 1);
     let other = cluster.add_mount();

@@ -26,7 +26,7 @@ use okapifs_runtime::task;
 /// See [`Source::attempts`].
 const ATTEMPTS: u8 = 3;
 
-/// What the keeper needs to park the journal.
+/// The mount's identity, with which the keeper can park the journal after the daemon has died.
 #[derive(Clone, PartialEq, Debug, Encode, Decode)]
 struct Parking {
     owner: Owner,

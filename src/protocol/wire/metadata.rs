@@ -217,7 +217,7 @@ pub enum Request {
     MountTroubles { session: SessionId, troubles: MountTroubles },
 }
 
-/// What `okapifs status` must say about a mount's machine.
+/// The problems on a mount's machine, which the mount reports for `okapifs status`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct MountTroubles {
     /// The number of files with parked changes.

@@ -103,7 +103,7 @@ pub(crate) struct Snapshot {
     pub(crate) missing_subtrees: BTreeMap<String, Vec<u8>>,
     /// The hosts with a wrong clock, and the seconds by which each is ahead of the leader's.
     pub(crate) skews: BTreeMap<String, i64>,
-    /// What mounts report, each with its host.
+    /// The host name and the reported troubles of each mount.
     pub(crate) mount_troubles: Vec<(String, MountTroubles)>,
 }
 
