@@ -33,6 +33,7 @@ const EXEMPT: &[(&[&str], &str)] = &[
     (&["volume unprotect"], "it needs a protected volume, whose snapshots cannot be deleted"),
     (&["plugin", "csi node", "csi controller"], "they serve container volumes"),
     (&["notify"], "it passes the result of `status` to a program of the user"),
+    (&["parked list", "parked write", "parked discard"], "they read only local files"),
     (&["suspend"], "it would pause all mounts of the machine"),
     (&["bench"], "it uses only files that it creates"),
 ];
