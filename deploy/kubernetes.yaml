@@ -7,7 +7,7 @@ provisioner: okapifs
 allowVolumeExpansion: true
 reclaimPolicy: Delete
 ---
-# In this class, only one node at a time can use a ReadWriteOnce claim.
+# This class equals the one above. Existing claims name it, and cannot grow without it.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:

@@ -28,9 +28,9 @@ use okapifs_text::words::{tidy, yes_or_no};
 
 /// Kubernetes sets this annotation when it wants a driver to provision a claim.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
-/// The StorageClass parameter that makes ReadWriteOnce claims exclusive.
+/// The StorageClass parameter that decides whether ReadWriteOnce claims are exclusive.
 const SINGLE_NODE: &str = "single-node";
-const NOT_EXCLUSIVE: &str = "several nodes can write to this claim at once: to prevent that, use the StorageClass okapifs-strict and only the mode ReadWriteOnce";
+const NOT_EXCLUSIVE: &str = "several nodes can write to this claim at once: to prevent that, use only the mode ReadWriteOnce, and a StorageClass that does not turn single-node off";
 
 pub(super) async fn reconcile(client: Client, seen: Arc<Claim>) -> anyhow::Result<()> {
     if !needs_volume(&seen) && !has_grown(&seen) {
@@ -178,7 +178,7 @@ fn request_for(
     class: &StorageClass,
 ) -> anyhow::Result<(CreateVolumeRequest, bool)> {
     let mut parameters = class.parameters.clone().unwrap_or_default();
-    let is_strict = parameters.remove(SINGLE_NODE).map_or(Ok(false), |it| yes_or_no(&tidy(&it)));
+    let is_strict = parameters.remove(SINGLE_NODE).map_or(Ok(true), |it| yes_or_no(&tidy(&it)));
     let mount = MountVolume {
         mount_flags: class.mount_options.clone().unwrap_or_default(),
         ..MountVolume::default()
