@@ -42,6 +42,10 @@ pub(super) struct Arguments {
     /// Use this directory as the system root, for example to install into an image.
     #[arg(long, value_name = "DIR", default_value = "/")]
     root: PathBuf,
+
+    /// Change only updatedb.conf, as the Debian package does.
+    #[arg(long, hide = true)]
+    only_updatedb: bool,
 }
 
 struct Part {
@@ -56,7 +60,10 @@ enum Content {
 }
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let root = &arguments.root;
+    let (root, updatedb) = (&arguments.root, arguments.root.join("etc/updatedb.conf"));
+    if arguments.only_updatedb {
+        return prune(&updatedb, !arguments.remove);
+    }
     // A machine that has not joined a cluster has no configuration.
     if let (false, true, Ok(cluster)) =
         (arguments.remove, root == Path::new("/"), find::cluster(None))
@@ -92,7 +99,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             "installed in {places}; next: okapifs up, init or join; where an older one runs, okapifs upgrade"
         ),
     });
-    prune(&root.join("etc/updatedb.conf"), !arguments.remove || keeps_helpers)
+    prune(&updatedb, !arguments.remove || keeps_helpers)
 }
 
 /// Changes whether updatedb(8) skips OkapiFS mounts. It would scan the cluster daily, and store
