@@ -4,12 +4,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
+use super::options::consent;
 use okapifs_config::find;
 use okapifs_protocol::crypto::volume::MasterKey;
 use okapifs_protocol::types::{ClusterId, MonitorRole};
 use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::wire::events::EventKind;
 use okapifs_runtime::system::files::write_atomic;
 use okapifs_text::{self as text, print};
+use okapifs_tools::admin::volumes::Volume;
 use okapifs_tools::admin::{self, Admin, payload};
 
 /// Back up or restore the master encryption key.
@@ -24,6 +27,10 @@ pub(super) enum Command {
     Save {
         /// A new file outside the cluster, for example on a USB stick.
         file: PathBuf,
+
+        /// Create the key without asking, even if one machine's disk would hold all of it.
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Restore the master key to the monitors, or verify a key file.
     ///
@@ -40,7 +47,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
     admin::run(&cluster, async |admin| {
         let id = cluster.credentials.identity().cluster;
         match command {
-            Command::Save { file } => save(admin, id, file).await,
+            Command::Save { file, yes } => save(admin, id, file, *yes).await,
             Command::Load { file } => {
                 let (of, key) = read(file)?;
                 ensure!(
@@ -56,12 +63,18 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
     })
 }
 
-async fn save(admin: &Admin, cluster: ClusterId, file: &Path) -> anyhow::Result<()> {
+async fn save(admin: &Admin, cluster: ClusterId, file: &Path, yes: bool) -> anyhow::Result<()> {
     let (whole, shown) = (std::path::absolute(file)?, file.display());
     ensure!(
         whole.parent().is_none_or(|dir| find::inode_of(dir).is_err()),
         "{shown} is on OkapiFS, and could be lost together with the monitors: save the key elsewhere"
     );
+    let exposure = whole_key(admin).await?;
+    if let Some(exposure) = exposure.as_ref().filter(|_| !yes)
+        && is_new(admin).await?
+    {
+        consent::confirm(exposure)?;
+    }
     let key = payload!(admin.ask(&Request::MasterKey).await?, Response::MasterKey)?;
     let key = MasterKey(key);
     if file.symlink_metadata().is_err() {
@@ -76,24 +89,30 @@ async fn save(admin: &Admin, cluster: ClusterId, file: &Path) -> anyhow::Result<
          With it and the servers' disks anyone can read every encrypted volume.\n\
          Without it and a majority of the monitors, no one can: the files are gone."
     ));
-    warn_of_whole_key(admin).await
+    exposure.into_iter().for_each(print::note);
+    Ok(())
+}
+
+/// Returns true if no administrator is known to have had the master key.
+async fn is_new(admin: &Admin) -> anyhow::Result<bool> {
+    Ok(admin.events(0).await?.iter().all(|event| event.kind != EventKind::KeyGiven)
+        && Volume::all(admin).await?.iter().all(|volume| volume.sealing().is_none()))
 }
 
 pub(super) fn read(file: &Path) -> anyhow::Result<(ClusterId, MasterKey)> {
     MasterKey::from_file(&text::file::read(file)?).with_context(|| file.display().to_string())
 }
 
-/// Warns if a single machine holds enough shares to reconstruct the master key.
-pub(super) async fn warn_of_whole_key(admin: &Admin) -> anyhow::Result<()> {
+/// Returns a warning if a single machine holds enough shares to reconstruct the master key.
+pub(super) async fn whole_key(admin: &Admin) -> anyhow::Result<Option<String>> {
     let mut voters = admin.status().await?.monitors;
     voters.retain(|monitor| monitor.role != MonitorRole::Learner);
     let hosts = voters.iter().filter_map(|monitor| Some(monitor.address.rsplit_once(':')?.0));
     let has_most =
         |host: &&str| 2 * hosts.clone().filter(|other| other == host).count() > voters.len();
-    if let Some(host) = hosts.clone().find(has_most) {
-        print::note(format_args!(
-            "the disk of the machine at {host} holds the whole key: with monitors on three machines, no single disk does"
-        ));
-    }
-    Ok(())
+    Ok(hosts.clone().find(has_most).map(|host| {
+        format!(
+            "the disk of the machine at {host} holds the whole key, so its thief could read every encrypted volume; with monitors on three machines, no single disk does"
+        )
+    }))
 }

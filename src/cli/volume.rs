@@ -297,7 +297,7 @@ fn encrypt(
 ) -> anyhow::Result<()> {
     let cluster = find::cluster_of(path, cluster)?;
     admin::run(&cluster, async |admin| {
-        key::warn_of_whole_key(admin).await?;
+        key::whole_key(admin).await?.into_iter().for_each(print::note);
         admin.have_done(request).await.with_context(|| path.display().to_string())?;
         print::line(format_args!("{}: {news}", path.display()));
         Ok(())

@@ -123,7 +123,7 @@ mv protected/directory protected/renamed
 echo added > protected/added
 rm protected/removed
 
-"$program" key save "$cluster/master.key" --cluster "$cluster" > /dev/null
+"$program" key save --yes "$cluster/master.key" --cluster "$cluster" > /dev/null
 "$program" volume create encrypted --encrypt --cluster "$cluster" > /dev/null
 "$program" volume create hidden --encrypt-names --cluster "$cluster" > /dev/null
 volumes=(. encrypted hidden)

@@ -247,7 +247,7 @@ fn a_stolen_machine_is_locked_out() {
     let mut machines = four_machines();
     let (mnt, data) = (machines.mount(1), Random::new(2).bytes(8 << 20));
     let (key, secret) = (machines.scratch().join("master.key"), mnt.join("secret"));
-    machines.have_done(1, &["key", "save", &key.to_string_lossy()]);
+    machines.have_done(1, &["key", "save", "--yes", &key.to_string_lossy()]);
     machines.have_done(1, &["volume", "create", &secret.to_string_lossy(), "--encrypt"]);
     fs::write(secret.join("file"), &data).expect("written");
     success(Command::new(OKAPIFS).arg("sync").arg(&mnt));

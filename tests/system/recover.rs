@@ -44,7 +44,7 @@ impl Contents {
     /// Fills the cluster, and waits until the backups of these servers have it all.
     fn write(node: &Path, mnt: &Path, servers: &[PathBuf]) -> Self {
         let (tree, key) = (node.with_file_name("tree"), node.with_file_name("master.key"));
-        okapifs(&["--cluster", &node.to_string_lossy(), "key", "save"], &key);
+        okapifs(&["--cluster", &node.to_string_lossy(), "key", "save", "--yes"], &key);
         okapifs(&["volume", "create", "--encrypt"], &mnt.join("secret"));
         okapifs(&["volume", "create", "--quota", "1M"], &mnt.join("limited"));
         make_tree(&tree, 60, 3, 38);
@@ -277,7 +277,7 @@ fn the_only_monitor_and_the_key_file_are_lost() {
     }
     waiting.join().expect("no panic").expect_err("its volume is gone");
     wait_until_ok(&root);
-    cluster.have_done(&["key", "save", &new_key.to_string_lossy()]);
+    cluster.have_done(&["key", "save", "--yes", &new_key.to_string_lossy()]);
     refused(&["key", "load"], Path::new(&lost_key), "not the key of this cluster");
     assert_back_to_normal(&root, &mnt);
     cluster.down();

@@ -37,7 +37,7 @@ const COMMANDS: &[(Growth, &str)] = &[
     (Constant, "client list"),
     (Constant, "token new --role client"),
     (Constant, "token list"),
-    (Constant, "key save master.key"),
+    (Constant, "key save --yes master.key"),
     (Constant, "key load master.key"),
     (Constant, "volume create mnt/volume"),
     (Constant, "volume set mnt/volume --quota 1G"),

@@ -207,7 +207,7 @@ impl Cluster {
     /// Saves the master key to a file, and returns the file's path.
     pub(crate) fn save_key(&self) -> String {
         let file = self.scratch().join("master.key").display().to_string();
-        self.have_done(&["key", "save", &file]);
+        self.have_done(&["key", "save", "--yes", &file]);
         file
     }
 

@@ -104,7 +104,7 @@ fn claims_are_isolated_and_follow_their_policies() {
     only_if_long(WHY_LONG);
     let k8s = Kubernetes::with_driver();
     let site = &k8s.0;
-    site.run(1, "okapifs key save /run/key");
+    site.run(1, "okapifs key save --yes /run/key");
     k8s.apply(&class("kept", &json!({ "encrypt": "yes", "history": "7d" })));
     k8s.apply(&claim("own", "kept"));
     let (own, other) = (k8s.directory_of("own"), k8s.directory_of("photos"));

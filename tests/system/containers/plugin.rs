@@ -174,7 +174,7 @@ fn the_plugin_applies_options_and_explains_mistakes() {
         "containers\nfull link photos"
     );
 
-    site.run(1, "okapifs key save /run/key");
+    site.run(1, "okapifs key save --yes /run/key");
     let create = "docker volume create -d okapifs -o encrypt-names -o uid=1000 -o mode=700 -o protect=1d safe";
     std::thread::scope(|scope| {
         scope.spawn(|| site.run(2, create));

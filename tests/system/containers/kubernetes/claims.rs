@@ -15,8 +15,9 @@ pub(super) fn a_strict_claim_has_one_node_at_a_time() {
     only_if_long(WHY_LONG);
     let k8s = Kubernetes::with_driver();
     let site = &k8s.0;
-    k8s.apply(&with_mode(claim("loose", "okapifs"), "ReadWriteOnce"));
-    k8s.wait_for_event("NotExclusive.*okapifs-strict");
+    k8s.apply(&class("loose", &json!({ "single-node": "no" })));
+    k8s.apply(&with_mode(claim("loose", "loose"), "ReadWriteOnce"));
+    k8s.wait_for_event("NotExclusive.*/loose");
     let mut mixed = claim("mixed", STRICT);
     mixed["spec"]["accessModes"] = json!(["ReadWriteOnce", "ReadOnlyMany"]);
     k8s.apply(&mixed);
@@ -24,7 +25,7 @@ pub(super) fn a_strict_claim_has_one_node_at_a_time() {
     k8s.start(&pod("loose2", 2, "loose", IDLE));
     k8s.start(&pod("loose3", 3, "loose", IDLE));
 
-    k8s.apply(&with_mode(claim("db", STRICT), "ReadWriteOnce"));
+    k8s.apply(&with_mode(claim("db", "okapifs"), "ReadWriteOnce"));
     let directory = k8s.directory_of("db");
     let wait_for = |name: &str| site.eventually(1, &format!("test -s {directory}/log-{name}"));
     k8s.start(&pod("a", 2, "db", WRITER));
@@ -97,7 +98,7 @@ pub(super) fn snapshots_and_clones_stay_in_their_namespace() {
     }
     assert!(!k8s.kubectl("-n other get pvc").contains("Bound"));
 
-    site.run(1, "okapifs key save /run/key");
+    site.run(1, "okapifs key save --yes /run/key");
     k8s.apply(&class("secret", &json!({ "encrypt-names": "yes" })));
     k8s.apply(&claim("secret", "secret"));
     site.run(1, &format!("echo text > {}/file", k8s.directory_of("secret")));
