@@ -28,7 +28,7 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let path = &arguments.path.clone().map_or_else(defaults::directory, Ok)?;
-    let (_, versions) = restore::versions(&std::path::absolute(path)?, &Dir::open)?;
+    let versions = restore::versions(&std::path::absolute(path)?, &Dir::open)?;
     let is_there = versions.last().is_some_and(|version| version.snapshot.is_none());
     if is_there && versions.last().is_some_and(Version::is_directory) {
         return removed(path, arguments.json);
@@ -56,12 +56,19 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 fn removed(dir: &Path, json: bool) -> anyhow::Result<()> {
-    let removed = restore::removed_from(&Dir::open(dir)?)?;
+    let removed = restore::removed_from(&std::path::absolute(dir)?, &Dir::open)?;
+    for name in &removed.volumes {
+        let name = printable(name.as_ref());
+        print::note(format_args!(
+            "the volume {name} is gone: it was deleted with its history, or moved"
+        ));
+    }
+    let removed = removed.entries;
     if json {
         let removed: Vec<_> = removed
             .iter()
-            .map(|(name, snapshot)| {
-                let path = dir.join(snapshot.way_to(name));
+            .map(|(name, (place, snapshot))| {
+                let path = place.dir.path_of(place.way(Some(snapshot)));
                 json!({ "name": name.to_string_lossy(), "snapshot": snapshot.name, "seen": timestamp(snapshot.made).seconds, "path": path.to_string_lossy() })
             })
             .collect();
@@ -74,7 +81,7 @@ fn removed(dir: &Path, json: bool) -> anyhow::Result<()> {
     }
     let heading = ["GONE", "LAST SEEN"].map(str::to_owned).to_vec();
     let rows =
-        removed.iter().map(|(name, snapshot)| vec![printable(name.as_ref()), local(snapshot.made)]);
+        removed.iter().map(|(name, (_, seen))| vec![printable(name.as_ref()), local(seen.made)]);
     print::table(&std::iter::once(heading).chain(rows).collect::<Vec<_>>());
     print::note(format_args!("`okapifs restore {}/NAME` brings one back", dir.display()));
     Ok(())

@@ -166,6 +166,7 @@ fn once(job: &Job<'_>) -> anyhow::Result<()> {
     let now = when::printed(SystemClock::new().now().seconds);
     let result = if report.lacks_writes { "has all saved data" } else { "is up to date" };
     print::line(format_args!("{now}  {} {result}; {report}", quoted(&job.destination)));
+    ensure!(!report.lacks_writes, "the copy may lack unsaved writes: the lines above say whose");
     Ok(())
 }
 

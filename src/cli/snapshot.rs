@@ -2,18 +2,20 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
 
 use super::defaults;
 use super::options::consent;
 use okapifs_config::find;
 use okapifs_protocol::types::VolumeId;
+use okapifs_protocol::types::level::NESTED_LEVEL;
 use okapifs_protocol::wire::admin::{Request, Response, SnapshotStatus, counted, listed};
 use okapifs_protocol::wire::retention::time_left;
 use okapifs_text::{print, when};
 use okapifs_tools::admin::showing::Showing;
 use okapifs_tools::admin::{self, Admin, payload, unexpected};
+use okapifs_tools::survey::WHEN_BACK;
 
 /// Create, delete and list snapshots of volumes.
 ///
@@ -24,9 +26,10 @@ use okapifs_tools::admin::{self, Admin, payload, unexpected};
 pub(super) enum Command {
     /// Create a snapshot of a volume.
     ///
-    /// The snapshot includes all earlier writes from every machine. If a mount is unreachable, the
-    /// command names it in a warning. If writes are waiting for servers, the command waits too.
-    Create(Which),
+    /// The snapshot also covers the volumes inside it, and includes all earlier writes from every
+    /// machine. If an unreachable mount may have unsaved writes, the command names it, creates
+    /// nothing, and exits with status 1. If writes are waiting for servers, the command waits too.
+    Create(Create),
     /// Delete a snapshot, or all snapshots that contain a path.
     ///
     /// This frees the data that only those snapshots held. Protected snapshots are kept, and the
@@ -46,15 +49,22 @@ pub(super) enum Command {
     },
 }
 
-/// The name and volume of a snapshot.
 #[derive(clap::Args, Debug)]
-pub(super) struct Which {
+pub(super) struct Create {
     /// The snapshot's name, which must begin with a letter.
     name: String,
 
     /// The volume's directory on a mount: the mountpoint, or a directory from `okapifs volume
     /// list` [default: the volume of the current directory, or else the only mountpoint].
     path: Option<PathBuf>,
+
+    /// Leave out the volumes inside this one. They cannot be opened in the snapshot.
+    #[arg(long)]
+    no_nested: bool,
+
+    /// Create the snapshot even if it may lack the unsaved writes of an unreachable mount.
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -80,9 +90,7 @@ pub(super) struct Delete {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     match command {
-        Command::Create(Which { name, path }) => {
-            create(&path.clone().map_or_else(defaults::volume, Ok)?, name, cluster)
-        }
+        Command::Create(arguments) => create(arguments, cluster),
         Command::Delete(Delete { showing: Some(path), yes, .. }) => {
             let showing = Showing::of(path)?;
             let cluster = find::cluster_of(&showing.nearest, cluster)?;
@@ -103,14 +111,28 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
     }
 }
 
-fn create(path: &Path, name: &str, cluster: Option<&str>) -> anyhow::Result<()> {
-    let directory = find::directory_of(path)?;
-    let request = Request::CreateSnapshot { directory, name: name.to_owned() };
-    let cluster = find::cluster_of(path, cluster)?;
-    let answer = admin::run(&cluster, async |admin| {
-        admin::snapshots::request(admin, request).await.with_context(|| path.display().to_string())
+fn create(arguments: &Create, cluster: Option<&str>) -> anyhow::Result<()> {
+    let Create { name, path, no_nested, force } = arguments;
+    let path = &path.clone().map_or_else(defaults::volume, Ok)?;
+    let (directory, shown) = (find::directory_of(path)?, path.display());
+    let answer = admin::run(&find::cluster_of(path, cluster)?, async |admin| {
+        let request = match *no_nested || admin.status().await?.level < NESTED_LEVEL {
+            true => Request::CreateSnapshot { directory, name: name.clone() },
+            false => Request::CreateNestedSnapshot { directory, name: name.clone() },
+        };
+        let answer = admin::snapshots::request(admin, request).await;
+        match answer.with_context(|| shown.to_string())? {
+            Response::SnapshotCreated { absent_mounts } if !absent_mounts.is_empty() && !force => {
+                admin.have_done(&Request::DeleteSnapshot { directory, name: name.clone() }).await?;
+                bail!(
+                    "no snapshot was created, because it would lack the unsaved writes of the mount {}, which is out of reach: {WHEN_BACK}; --force creates it without them",
+                    listed(&absent_mounts)
+                )
+            }
+            answer => Ok(answer),
+        }
     })?;
-    print::line(format_args!("created snapshot {name} of {}", path.display()));
+    print::line(format_args!("created snapshot {name} of {shown}"));
     warn_of_absent_mounts(&format!("snapshot {name}"), answer)
 }
 

@@ -9,6 +9,9 @@
 //! `a/.snapshot/S/b` and `a/b/.snapshot/S` are two. A mount of a single snapshot has only one path
 //! to each directory, so it keeps the real numbers.
 //!
+//! The entries of a nested volume come from that volume's snapshot at the same position in the log.
+//! Without one, its directory cannot be opened.
+//!
 //! [`SnapshotDirs::ask`] translates these numbers in queries and [`SnapshotDirs::answer`] in
 //! answers; the rest of the client treats them like any others. Attributes in a snapshot never
 //! change, so they are kept for as long as the kernel refers to them. The latest ones are kept in
@@ -172,6 +175,15 @@ impl SnapshotDirs {
         }
     }
 
+    /// If an inode in a snapshot is a nested volume's directory, returns it as that volume's own
+    /// snapshot would show it.
+    pub(crate) fn nested(&self, ino: Ino) -> Option<Shown> {
+        let nodes = ino.is_past().then(|| self.nodes.lock())?;
+        let (Node::Shown(shown, _), attr) = nodes.get(&ino)? else { return None };
+        let snapshot = SnapshotId { volume: attr.volume.present(), ..shown.snapshot };
+        (snapshot != shown.snapshot).then_some(Shown { snapshot, ..*shown })
+    }
+
     /// Returns the attributes of an inode in a snapshot, if they were fetched before.
     pub(crate) fn attr(&self, ino: Ino) -> Option<Attr> {
         self.nodes.lock().get(&ino).map(|(_, attr)| attr.clone())
@@ -248,6 +260,7 @@ impl SnapshotDirs {
     /// Rewrites a query about a synthetic inode number into the query to send to the monitors.
     /// Returns the inode that it is about, or `None` if that is unknown or not in a snapshot.
     pub(crate) fn ask(&self, query: &mut Query) -> Option<Shown> {
+        let wants_entries = matches!(query, Query::Lookup { .. } | Query::ReadDir { .. });
         let about = match query {
             Query::Lookup { parent: ino, .. }
             | Query::ReadDir { dir: ino, .. }
@@ -268,7 +281,7 @@ impl SnapshotDirs {
             | Query::Key { .. }
             | Query::AsOf { .. } => return None,
         };
-        let shown = self.shown(*about)?;
+        let shown = self.nested(*about).filter(|_| wants_entries).or_else(|| self.shown(*about))?;
         *about = shown.ino;
         *query = match &*query {
             Query::Space { .. } => Query::Space { ino: shown.entered },

@@ -13,6 +13,7 @@ use super::failed_writes::Writer;
 use super::metrics::{Kind, Subject, Wait};
 use super::mount_state::Shared;
 use super::nfs::NfsServer;
+use super::reader::Reader;
 use super::reply::{Answer, Reply};
 use okapifs_client::fs::Requester;
 use okapifs_client::journal::requests::Call;
@@ -97,7 +98,6 @@ impl Adapter {
         reply: R,
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
-        self.nfs_server.check(by.pid());
         // Reads and writes are counted with their bytes, and their fast paths do not come here.
         if !matches!(subject.kind, Kind::Read | Kind::Write) {
             let syncs = u64::from(subject.kind == Kind::Sync);
@@ -115,6 +115,11 @@ impl Adapter {
         let question = reply.question();
         let call = Box::pin(call(Arc::clone(&self.mine), reply));
         begin(&self.runtime, &self.mine.pause, &question, call);
+    }
+
+    /// Fails if the caller is an NFS server that would serve stale data.
+    pub(super) fn admit_opener(&self, by: &Request) -> Result<(), Errno> {
+        self.nfs_server.admit(&self.mine.fs, by.pid())
     }
 
     pub(super) fn arrive(&self, by: &Request) -> Call {
@@ -139,6 +144,8 @@ impl Adapter {
     ) {
         let written = changed.first().filter(|_| matches!(kind, Kind::Write));
         let is_nfs_server = written.is_none() && self.nfs_server.has_thread(by.pid());
+        let admitted = if is_nfs_server { self.admit_opener(by) } else { Ok(()) };
+        let reader = Reader::of(by);
         let requester = Requester { thread: by.pid(), is_nfs_server };
         let subject = kind.on(changed[0].0);
         self.admit(subject, by, reply, written.map(|(ino, _)| (by.pid(), *ino)), |my, reply| {
@@ -151,6 +158,9 @@ impl Adapter {
                     log::warn!("thread {thread} gets EIO, because its program has lost a lock");
                     return asked.fail(Errno::Io);
                 }
+                if let Err(errno) = admitted.and(may_change_names(&my, reader, &changed).await) {
+                    return asked.fail(errno);
+                }
                 call.await;
                 if asked.is_abandoned() {
                     my.fs.changed_unseen(changed).await;
@@ -158,4 +168,19 @@ impl Adapter {
             }
         });
     }
+}
+
+async fn may_change_names(
+    my: &Shared,
+    by: Reader,
+    changed: &[(Ino, Option<Vec<u8>>)],
+) -> Result<(), Errno> {
+    for (dir, name) in changed {
+        if let Some(name) = name
+            && let Some(squash) = by.squashed(my)
+        {
+            Box::pin(squash.may_change_name(&my.fs, *dir, name)).await?;
+        }
+    }
+    Ok(())
 }

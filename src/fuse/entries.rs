@@ -48,6 +48,9 @@ impl Shared {
         self.known.looked_up(&self.nodes.attr(attr), key.unwrap_or_default());
         drop(self.releasing.lock());
         name.inspect(|name| self.fs.learn_name(attr.ino, *name));
+        if let Some((squash, (dir, _))) = self.squash.as_ref().zip(name) {
+            squash.found(attr.ino, dir, attr.nlink > 1 && attr.kind != FileKind::Directory);
+        }
         // Another mount may remove the inode while the kernel uses it.
         if attr.kind != FileKind::Regular && !attr.ino.is_past() {
             self.fs.may_lose(attr.clone());
@@ -111,6 +114,7 @@ impl Shared {
         let (node, _releasing) = (self.nodes.node(ino), self.releasing.lock());
         if !self.known.knows(node) {
             self.fs.forget_name(ino, || self.known.knows(node));
+            self.squash.iter().for_each(|squash| squash.forget(ino));
             self.fs.forget(ino);
         }
     }

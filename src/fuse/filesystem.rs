@@ -36,8 +36,10 @@ use super::translate::{self, caller, file_type, permissions};
 use super::{content, feed, listings, names};
 use okapifs_client::fs::{Handle, NewInode, Requester, SetAttr};
 use okapifs_client::journal::requests::RESENT;
+use okapifs_protocol::types::gates::{EXECUTE, WRITE};
 use okapifs_protocol::types::{self, Errno, FileKind, LockKind, LockRange};
 use okapifs_protocol::wire::feed::{ATTRIBUTE, TOUCH_ATTRIBUTE};
+use okapifs_protocol::wire::queries::EARLIER_PATH_ATTRIBUTE;
 use okapifs_runtime::system::mount_sync::SyncIoctl;
 
 impl Filesystem for Adapter {
@@ -131,14 +133,20 @@ impl Filesystem for Adapter {
         {
             return reply.refuse(Errno::Io);
         }
+        let is_touch = [atime, mtime].iter().flatten().all(|it| matches!(it, TimeOrNow::Now));
         let [atime, mtime] = translate::times([atime, mtime], self.mine.fs.session.now());
         let changes = SetAttr { mode: mode.map(permissions), uid, gid, size, atime, mtime };
         let author = match size {
             Some(_) => Author::of(by, takes_set_ids),
             None => Author::by_user(by),
         };
+        let reader = Reader::of(by);
         self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
             let changed = async {
+                if let Some(squash) = reader.squashed(&my) {
+                    Box::pin(squash.may_set(&my.fs, ino, &changes, (is_touch, handle.is_some())))
+                        .await?;
+                }
                 // Only ftruncate passes a file handle.
                 if let Some(FileHandle(handle)) = handle.filter(|_| changes.size.is_some()) {
                     my.fs.check_handle(Handle(handle))?;
@@ -244,8 +252,13 @@ impl Filesystem for Adapter {
 
     fn link(&self, by: &Request, node: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (ino, dir, name) = (self.ino(node), self.ino(dir), name.as_bytes().to_vec());
-        let changed = vec![(dir, Some(name.clone())), (ino, None)];
+        let (changed, reader) = (vec![(dir, Some(name.clone())), (ino, None)], Reader::of(by));
         self.change(Kind::Change, by, reply, changed, move |my, reply| async move {
+            if let Some(squash) = reader.squashed(&my)
+                && let Err(errno) = squash.may_link(&my.fs, ino).await
+            {
+                return reply.error(errno);
+            }
             let linked = my.fs.link(ino, dir, &name).await;
             let linked = my.unless_removed(&[dir], linked).await;
             answer!(reply, linked, |attr| {
@@ -256,8 +269,9 @@ impl Filesystem for Adapter {
 
     fn open(&self, by: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let (ino, mode, reader) = (self.ino(node), translate::open_mode(flags.0), Reader::of(by));
+        or_refuse!(reply, self.admit_opener(by));
         self.begin(Kind::Open.on(ino), by, reply, move |my, reply| async move {
-            if let Err(errno) = reader.may_open(&my.fs, ino, flags.0).await {
+            if let Err(errno) = reader.may_open(&my, ino, flags.0).await {
                 return reply.error(errno);
             }
             if mode.is_mappable() {
@@ -302,8 +316,13 @@ impl Filesystem for Adapter {
     ) {
         let (dir, caller) = (self.ino(dir), caller(owner, umask));
         let (mode, open) = (permissions(mode), translate::open_mode(flags));
-        let linkable = flags & libc::O_EXCL == 0;
+        let (linkable, reader) = (flags & libc::O_EXCL == 0, Reader::of(by));
         self.begin(Kind::Change.on(dir), by, reply, move |my, reply| async move {
+            if let Some(squash) = reader.squashed(&my)
+                && let Err(errno) = squash.may_use(&my.fs, dir, WRITE | EXECUTE).await
+            {
+                return reply.error(errno);
+            }
             match my.fs.create_nameless(caller, dir, mode, open, linkable).await {
                 Ok((attr, handle)) => my.created(None, &attr, (handle, open), reply).await,
                 Err(errno) => reply.error(errno),
@@ -476,8 +495,10 @@ impl Filesystem for Adapter {
 
     fn opendir(&self, by: &Request, node: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         let (ino, reader) = (self.ino(node), Reader::of(by));
+        or_refuse!(reply, self.admit_opener(by));
         self.begin(Kind::List.on(ino), by, reply, move |my, reply| async move {
-            if let Err(errno) = reader.may_list(&my.fs, ino).await {
+            let allowed = reader.may_open_directory(&my, ino).await;
+            if let Err(errno) = allowed.and(my.fs.must_be_covered(ino).await) {
                 return reply.error(errno);
             }
             let Handle(handle) = my.fs.files.next_handle();
@@ -497,7 +518,11 @@ impl Filesystem for Adapter {
         offset: u64,
         reply: ReplyDirectory,
     ) {
-        self.begin(Kind::List.on(self.ino(node)), by, reply, move |my, reply| async move {
+        let (dir, reader) = (self.ino(node), Reader::of(by));
+        self.begin(Kind::List.on(dir), by, reply, move |my, reply| async move {
+            if let Err(errno) = reader.may_list(&my, dir).await {
+                return reply.error(errno);
+            }
             let read = my.directories.read(&my.fs, handle.0, offset, false, |row| {
                 let (node, name) = (my.nodes.node(row.ino), OsStr::from_bytes(row.name));
                 reply.is_full(|reply| reply.add(node, row.next, file_type(row.kind), name))
@@ -579,9 +604,10 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let (ino, name, value) = (self.ino(node), name.as_bytes().to_vec(), value.to_vec());
-        let author = Author::by_user(by);
+        let (author, reader) = (Author::by_user(by), Reader::of(by));
         self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
             let set = async {
+                reader.may_change_xattr(&my, ino, &name).await?;
                 let mode = translate::xattr_mode(flags)?;
                 let takes_setgid = privileges::acl_takes_setgid(&my.fs, ino, &name, author).await?;
                 let set = my.fs.setxattr(ino, &name, &value, mode, takes_setgid).await;
@@ -594,8 +620,12 @@ impl Filesystem for Adapter {
     fn getxattr(&self, by: &Request, node: INodeNo, name: &OsStr, room: u32, reply: ReplyXattr) {
         let (ino, name, reader) = (self.ino(node), name.as_bytes().to_vec(), Reader::of(by));
         self.begin(Kind::Lookup.on(ino), by, reply, move |my, reply| async move {
-            if let Err(errno) = reader.may_get_xattr(&my.fs, ino, &name).await {
+            if let Err(errno) = reader.may_get_xattr(&my, ino, &name).await {
                 return reply.error(errno);
+            }
+            if let Some(place) = name.strip_prefix(EARLIER_PATH_ATTRIBUTE.as_bytes()) {
+                let path = Box::pin(reader.earlier_path(&my, ino, place)).await;
+                return answer!(reply, path, |path| send_xattr(reply, &path, room));
             }
             if let Some(cursor) = name.strip_prefix(ATTRIBUTE.as_bytes()) {
                 let page = Box::pin(feed::poll(&my, ino, cursor)).await;
@@ -629,8 +659,11 @@ impl Filesystem for Adapter {
             self.mine.fs.journal().note_request(by.request_id().0);
             return reply.ok();
         }
-        let (ino, name) = (self.ino(node), name.as_bytes().to_vec());
+        let (ino, name, reader) = (self.ino(node), name.as_bytes().to_vec(), Reader::of(by));
         self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
+            if let Err(errno) = reader.may_change_xattr(&my, ino, &name).await {
+                return reply.error(errno);
+            }
             let removed = my.fs.removexattr(ino, &name).await;
             answer!(reply, my.unless_removed(&[ino], removed).await, |()| reply.ok());
         });

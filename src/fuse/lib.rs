@@ -115,6 +115,7 @@ mod retries;
 pub mod sentinel;
 mod setattr;
 mod snapshot_numbers;
+mod squash;
 mod thread;
 mod translate;
 mod trusted;
@@ -133,6 +134,7 @@ pub use mountpoint::{
     MountError, Wanted, clear_dead, is_automounted, is_dead, is_seen, is_there, mountpoints,
     resolve, usable,
 };
+pub use nfs::refused_export;
 pub use translate::Numbers;
 pub use workarounds::pause::Paused;
 pub use workarounds::resend::{is_connected, wait_for_dead_threads};

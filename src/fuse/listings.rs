@@ -12,6 +12,7 @@ use super::adapter::Adapter;
 use super::directory::Row;
 use super::entries::{Entry, NOTHING};
 use super::metrics::Kind;
+use super::reader::Reader;
 use super::reply::Delivery;
 use okapifs_client::fs::Fs;
 
@@ -24,8 +25,11 @@ pub(super) fn read_plus(
     offset: u64,
     reply: ReplyDirectoryPlus,
 ) {
-    let thread = by.pid();
-    on.begin(Kind::List.on(on.ino(node)), by, reply, move |my, reply| async move {
+    let (dir, thread, reader) = (on.ino(node), by.pid(), Reader::of(by));
+    on.begin(Kind::List.on(dir), by, reply, move |my, reply| async move {
+        if let Err(errno) = reader.may_list(&my, dir).await {
+            return reply.error(errno);
+        }
         let (mut told, mut is_first) = (Vec::new(), true);
         let (mut position, mut notified) = (offset, None);
         let read = loop {

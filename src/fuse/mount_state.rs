@@ -20,6 +20,7 @@ use super::moved_dir_table::MovedDirs;
 use super::notify::Notifier;
 use super::pieces::Pieces;
 use super::retries::Retries;
+use super::squash::Squash;
 use super::translate::{Nodes, Numbers};
 use super::trusted::{Tainted, Trusted};
 use super::watch::Watch;
@@ -36,6 +37,8 @@ pub(super) struct Shared {
     pub device: String,
     /// Translates inode numbers.
     pub nodes: Nodes,
+    /// Set on a client with root squash.
+    pub squash: Option<Squash>,
     /// The open files.
     pub open_files: Mutex<OpenFiles>,
     /// The open directories.
@@ -88,6 +91,7 @@ impl Shared {
             device,
             nodes: Nodes::new(fs.root(), numbers, journal),
             known: InodeTable::new(journal, fs.memory.kernel_inodes()),
+            squash: Squash::of(&fs),
             fs,
             open_files: Mutex::new(OpenFiles::new(journal)),
             directories: Directories::new(numbers, journal),

@@ -11,7 +11,7 @@ use super::reader::Reader;
 use super::reply::Answer;
 use super::translate;
 use okapifs_client::fs::{Caller, NewInode};
-use okapifs_protocol::types::{Attr, Errno};
+use okapifs_protocol::types::{Attr, Errno, FileKind};
 
 /// A name in a directory.
 type Name<'a> = (INodeNo, &'a [u8]);
@@ -42,7 +42,7 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
                 Err(errno) => return reply.error(errno),
             };
             let checked = async {
-                reader.may_find(&my.fs, dir, &attr).await?;
+                reader.may_find(&my, dir, &attr).await?;
                 my.check_rename_target(thread, named, &attr).await
             };
             if let Err(errno) = checked.await {
@@ -69,6 +69,11 @@ pub(super) fn make(
     new: NewInode,
     reply: ReplyEntry,
 ) {
+    // A device with the number 0 is a whiteout, which any user may create.
+    let is_device = matches!(new.kind, FileKind::CharDevice | FileKind::BlockDevice);
+    if is_device && new.rdev != 0 && Reader::of(by).squashed(&on.mine).is_some() {
+        return reply.refuse(Errno::NotPermitted);
+    }
     let (dir, name) = (on.ino(dir), name.to_vec());
     on.change(Kind::Change, by, reply, vec![(dir, Some(name.clone()))], |my, reply| async move {
         let made = my.fs.make(caller, dir, &name, new).await;
@@ -114,6 +119,7 @@ pub(super) fn rename(
             {
                 my.known.renamed(my.nodes.node(ino), key);
                 my.fs.learn_name(ino, (dir, name));
+                my.squash.iter().for_each(|squash| squash.found(ino, dir, false));
             }
             reply.ok();
         });

@@ -10,10 +10,8 @@ use super::privileges::Author;
 use super::reader::Reader;
 use okapifs_client::fs::{Handle, OpenMode, SetAttr};
 use okapifs_protocol::types::acl::ACCESS_ACL;
-use okapifs_protocol::types::gates::{Gate, READ, WRITE};
+use okapifs_protocol::types::gates::{Gate, READ, STICKY, WRITE};
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
-
-const STICKY: u16 = 0o1000;
 
 /// A call of `open` with O_CREAT and without O_EXCL.
 #[derive(Clone, Copy)]
@@ -62,7 +60,7 @@ impl Opener {
         let &Attr { ino, uid, gid, mode, xattrs, .. } = attr;
         // Only the kernel knows whether an executable that it has seen is running.
         let may_run = mode & 0o111 != 0 && my.known.knows(my.nodes.node(ino));
-        if attr.kind != FileKind::Regular || may_run {
+        if attr.kind != FileKind::Regular || may_run || self.reader.squashed(my).is_some() {
             return Ok(false);
         }
         let mut acl = Vec::new();

@@ -1,4 +1,5 @@
-//! Checks that the caller of a request may read an inode in a snapshot.
+//! Checks that the caller of a request may read an inode in a snapshot. On a client with root
+//! squash, it also applies the checks of [`squash`](super::squash) to root.
 //!
 //! The kernel has checked the old modes already. This adds the [`Gates`](okapifs_protocol::types::Gates), on
 //! the requests that the kernel sends for every caller: `open`, `opendir` and `getxattr`. Lookups
@@ -7,10 +8,11 @@
 
 use fuser::Request;
 
+use super::mount_state::Shared;
+use super::squash::Squash;
 use super::thread::Thread;
-use okapifs_client::fs::Fs;
-use okapifs_protocol::types::gates::{EXECUTE, Gate, READ, User};
-use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
+use okapifs_protocol::types::gates::{EXECUTE, Gate, READ, User, WRITE};
+use okapifs_protocol::types::{Attr, Errno, FileKind, Gates, Ino};
 
 /// The kernel's flag for opening a file in order to run it.
 const FMODE_EXEC: i32 = 0x20;
@@ -39,27 +41,83 @@ impl Reader {
         Self { uid, gid: uid, thread: 0 }
     }
 
-    pub(super) async fn may_open(self, fs: &Fs, ino: Ino, flags: i32) -> Result<(), Errno> {
-        self.check(fs, ino, if flags & FMODE_EXEC == 0 { READ } else { EXECUTE }).await
+    /// Returns the checks for this caller, if it is root on a client with root squash.
+    pub(super) fn squashed(self, my: &Shared) -> Option<&Squash> {
+        my.squash.as_ref().filter(|_| self.user_id() == 0)
     }
 
-    pub(super) async fn may_list(self, fs: &Fs, dir: Ino) -> Result<(), Errno> {
-        self.check(fs, dir, READ).await
+    pub(super) async fn may_open(self, my: &Shared, ino: Ino, flags: i32) -> Result<(), Errno> {
+        let bits = match flags & libc::O_ACCMODE {
+            _ if flags & FMODE_EXEC != 0 => EXECUTE,
+            libc::O_RDONLY => READ,
+            libc::O_WRONLY => WRITE,
+            _ => READ | WRITE,
+        };
+        self.check(my, ino, bits).await
     }
 
-    pub(super) async fn may_get_xattr(self, fs: &Fs, ino: Ino, name: &[u8]) -> Result<(), Errno> {
-        match name.starts_with(b"user.") && !PUBLIC.contains(&name) {
-            true => self.check(fs, ino, READ).await,
+    /// Checks the opening of a directory. The mount's root always opens, because `umount` and
+    /// sync(2) need it, and [`Self::may_list`] guards its entries.
+    pub(super) async fn may_open_directory(self, my: &Shared, dir: Ino) -> Result<(), Errno> {
+        match dir == my.fs.root() && self.squashed(my).is_some() {
+            true => Ok(()),
+            false => self.check(my, dir, READ).await,
+        }
+    }
+
+    pub(super) async fn may_list(self, my: &Shared, dir: Ino) -> Result<(), Errno> {
+        match dir == my.fs.root() && self.squashed(my).is_some() {
+            true => self.check(my, dir, READ).await,
             false => Ok(()),
         }
     }
 
-    pub(super) async fn may_find(self, fs: &Fs, dir: Ino, found: &Attr) -> Result<(), Errno> {
-        match found.kind {
-            FileKind::Directory if !fs.lists_snapshots(dir) => Ok(()),
-            FileKind::CharDevice | FileKind::BlockDevice => self.check(fs, found.ino, READ).await,
-            _ => self.check(fs, found.ino, 0).await,
+    pub(super) async fn may_get_xattr(
+        self,
+        my: &Shared,
+        ino: Ino,
+        name: &[u8],
+    ) -> Result<(), Errno> {
+        let is_about_mount = ino == my.fs.root() && name.starts_with(b"user.okapifs.");
+        if name.starts_with(b"trusted.") && self.squashed(my).is_some() {
+            Err(Errno::NoAttribute)
+        } else if name.starts_with(b"user.") && !is_about_mount && !PUBLIC.contains(&name) {
+            self.check(my, ino, READ).await
+        } else {
+            Ok(())
         }
+    }
+
+    pub(super) async fn may_change_xattr(
+        self,
+        my: &Shared,
+        ino: Ino,
+        name: &[u8],
+    ) -> Result<(), Errno> {
+        match self.squashed(my) {
+            Some(squash) => squash.may_change_xattr(&my.fs, ino, name).await,
+            None => Ok(()),
+        }
+    }
+
+    pub(super) async fn may_find(self, my: &Shared, dir: Ino, found: &Attr) -> Result<(), Errno> {
+        let bits = match found.kind {
+            FileKind::Directory if !my.fs.lists_snapshots(dir) => return Ok(()),
+            FileKind::CharDevice | FileKind::BlockDevice => READ,
+            _ => 0,
+        };
+        self.check_gates(my, found.ino, bits).await
+    }
+
+    /// Returns the path that a file had in a snapshot, if the caller could read the file there.
+    pub(super) async fn earlier_path(
+        self,
+        my: &Shared,
+        ino: Ino,
+        place: &[u8],
+    ) -> Result<Vec<u8>, Errno> {
+        let (path, gates) = my.fs.earlier_path(ino, place).await?;
+        self.pass_any(my, &[gates], READ).map(|()| path)
     }
 
     /// Returns true if the caller certainly has these permission bits. With `idmap`, only the kernel
@@ -75,24 +133,38 @@ impl Reader {
         thread.groups.into_iter().chain(self.gid).collect()
     }
 
-    async fn check(self, fs: &Fs, ino: Ino, bits: u16) -> Result<(), Errno> {
-        if !ino.is_past() {
-            return Ok(());
+    fn user_id(self) -> u32 {
+        self.uid.or_else(|| Some(Thread::of(self.thread)?.uid)).unwrap_or(u32::MAX)
+    }
+
+    async fn check(self, my: &Shared, ino: Ino, bits: u16) -> Result<(), Errno> {
+        if let Some(squash) = self.squashed(my) {
+            squash.may_use(&my.fs, ino, bits).await?;
         }
-        let uid = self.uid.or_else(|| Some(Thread::of(self.thread)?.uid)).unwrap_or(u32::MAX);
-        if uid == 0 {
-            return Ok(());
+        self.check_gates(my, ino, bits).await
+    }
+
+    async fn check_gates(self, my: &Shared, ino: Ino, bits: u16) -> Result<(), Errno> {
+        match ino.is_past() && (self.user_id() != 0 || my.squash.is_some()) {
+            // A snapshot refuses writes with another error.
+            true => self.pass_any(my, &my.fs.gates(ino).await?, bits & !WRITE),
+            false => Ok(()),
         }
-        let paths = fs.gates(ino).await?;
-        let admits = |groups: Option<Vec<u32>>| {
-            let user = User { uid, groups };
-            paths.iter().any(|gates| gates.admit(&user, bits))
+    }
+
+    fn pass_any(self, my: &Shared, paths: &[Gates], bits: u16) -> Result<(), Errno> {
+        let admit = |user: User| paths.iter().any(|gates| gates.admit(&user, bits));
+        let uid = self.user_id();
+        let admit_thread = |thread: Thread| {
+            thread.reads_everything() || admit(User { uid, groups: Some(self.groups(thread)) })
         };
-        let admits_thread =
-            |thread: Thread| thread.reads_everything() || admits(Some(self.groups(thread)));
-        match admits(None) || Thread::of(self.thread).is_some_and(admits_thread) {
-            true => Ok(()),
-            false => Err(Errno::AccessDenied),
-        }
+        let is_admitted = match &my.squash {
+            squash if uid == 0 => squash.as_ref().is_none_or(|squash| admit(squash.user())),
+            _ => {
+                admit(User { uid, groups: None })
+                    || Thread::of(self.thread).is_some_and(admit_thread)
+            }
+        };
+        if is_admitted { Ok(()) } else { Err(Errno::AccessDenied) }
     }
 }

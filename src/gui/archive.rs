@@ -31,6 +31,7 @@ use super::params::Params;
 use super::tar::{self, Kind};
 use okapifs_runtime::system::beneath::{Dir, PathError};
 use okapifs_runtime::task;
+use okapifs_tools::restore::LastState;
 
 /// How many finished downloads are remembered for [`outcome`].
 const OUTCOMES_MAX: usize = 64;
@@ -43,8 +44,13 @@ pub(super) async fn download(app: Shared, params: Params) -> Result<Response, Fa
 
     let (chunks, mut sent) = mpsc::channel(CHUNKS_AHEAD);
     let pack = move |target: &Target| {
-        let (above, way) = target.find(at.as_deref())?;
         let archive = Archive { chunks, buffer: Vec::new(), is_live: at.is_none() };
+        if let Some(at) = &at
+            && let Some(last) = target.last_state(at, usize::MAX)?
+        {
+            return archive.pack_last_state(&last, &target.path, &names);
+        }
+        let (above, way) = target.find(at.as_deref())?;
         archive.pack(above.dir(way)?, folder_name(&target.path), names)
     };
     let (app, id) = (Arc::clone(&app), params.text("id"));
@@ -126,6 +132,27 @@ impl Archive {
         self.send()
     }
 
+    /// Like [`Self::pack`], for a deleted folder.
+    fn pack_last_state(
+        mut self,
+        last: &LastState,
+        folder: &Path,
+        chosen: &BTreeSet<OsString>,
+    ) -> Result<(), Failure> {
+        let is_chosen = |path: &Path| {
+            chosen.is_empty() || path.iter().next().is_some_and(|name| chosen.contains(name))
+        };
+        if let Some((path, why)) = last.gaps().find(|(path, _)| is_chosen(path)) {
+            return Err(conflict(&folder.join(path), &format!("cannot be read: {why}")));
+        }
+        let top = Path::new(if chosen.is_empty() { folder_name(folder) } else { "".as_ref() });
+        for (path, dir, _) in last.entries().filter(|(path, ..)| is_chosen(path)) {
+            self.add(dir, path.as_os_str(), top.join(path).components().collect())?;
+        }
+        self.buffer.extend(tar::END);
+        self.send()
+    }
+
     /// Writes one entry. If it is a folder, returns its entries, which remain to be written.
     /// Devices, pipes and sockets have no content to download, and are omitted.
     fn add(&mut self, dir: &Dir, name: &OsStr, path: PathBuf) -> Result<Option<Level>, Failure> {
@@ -181,9 +208,10 @@ impl Archive {
     fn unless_deleted<T>(&self, found: Result<T, PathError>) -> Result<Option<T>, Failure> {
         match found {
             Err(error) if self.is_live && error.is(Errno::NOENT) => Ok(None),
-            Err(error) if error.is(Errno::XDEV) => {
-                Err(conflict(&error.path, "is another mount: select the entries beside it"))
-            }
+            Err(error) if error.is(Errno::XDEV) => Err(conflict(
+                &error.path,
+                "is another mount, or a volume that this snapshot lacks: select the entries beside it",
+            )),
             found => Ok(Some(found?)),
         }
     }

@@ -25,7 +25,7 @@ use okapifs_protocol::wire::admin::counted;
 use okapifs_runtime::clock::{Clock, SystemClock};
 use okapifs_runtime::system::beneath::{Dir, if_there};
 use okapifs_runtime::system::copy::give_to_owner_of;
-use okapifs_tools::restore::{self, Job, Mode, Report, Undo, Watcher, When};
+use okapifs_tools::restore::{self, Job, LastState, Mode, Report, Undo, Watcher, When};
 
 /// The maximum number of paths in the response to a restore.
 const LINES_MAX: usize = 20;
@@ -170,11 +170,14 @@ pub(super) async fn restore(app: Shared, Json(Change { path, at, .. }): Json<Cha
             let why = format!("{} exists again: see its versions", target.path.display());
             return Err(Failure(StatusCode::CONFLICT, why));
         }
-        let when = at.as_deref().map_or(When::Before, When::Snapshot);
+        let open = &|path: &Path| target.open(path);
+        let when = match at.as_deref() {
+            Some(at) if !LastState::is_meant(&target.path, at, open)? => When::Snapshot(at),
+            _ => When::Before,
+        };
         // The restore continues even if the user leaves the page.
         let watcher = Watcher { progress: &|step| tell(&step), is_ended: &AtomicBool::new(false) };
-        let job =
-            Job::new(&target.path, (when, Mode::Missing), &|path| target.open(path), watcher)?;
+        let job = Job::new(&target.path, (when, Mode::Missing), open, watcher)?;
         completed(&job.run(watcher)?, None)
     };
     with_progress(&app, &path, restore).await

@@ -70,6 +70,7 @@ impl From<restore::Error> for Failure {
             restore::Error::Io(error) => error.into(),
             restore::Error::NoSnapshot { .. }
             | restore::Error::SnapshotGone(_)
+            | restore::Error::VolumeGone(_)
             | restore::Error::NotInSnapshot { .. }
             | restore::Error::NotAtTime(_) => Self(StatusCode::NOT_FOUND, error.to_string()),
             _ => Self(StatusCode::CONFLICT, error.to_string()),

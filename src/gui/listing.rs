@@ -1,5 +1,6 @@
 //! Lists the current and past contents of a folder, and the versions of a file.
 
+use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -14,7 +15,7 @@ use super::params::{Params, encode, readable};
 use super::sizes::{self, Measured};
 use okapifs_runtime::clock::timestamp;
 use okapifs_runtime::system::beneath::{Dir, PathError, if_there};
-use okapifs_tools::restore::{self, Snapshot, Version};
+use okapifs_tools::restore::{self, LastState, Snapshot, Version};
 
 /// The number of entries per page. All names are read and sorted. When they are sorted by name,
 /// attributes are fetched for only this many, because each may need a query to the monitors.
@@ -165,6 +166,9 @@ fn live(target: &Target, page: &Page) -> Result<Value, Failure> {
 }
 
 fn as_it_was(target: &Target, at: &str, page: &Page) -> Result<Value, Failure> {
+    if let Some(last) = target.last_state(at, 1)? {
+        return last_state(target, &last, page);
+    }
     let (above, way) = target.find(Some(at))?;
     let (then, now) = (above.dir(way)?, if_there(target.open(&target.path))?);
     page.of(page.rows(target, &then)?, |name| {
@@ -181,26 +185,51 @@ fn as_it_was(target: &Target, at: &str, page: &Page) -> Result<Value, Failure> {
     })
 }
 
+fn last_state(target: &Target, last: &LastState, page: &Page) -> Result<Value, Failure> {
+    let (mut rows, mut sources) = (Vec::new(), HashMap::new());
+    for (path, dir, snapshot) in last.entries().skip(1) {
+        let (name, is_folder) = (path.as_os_str(), dir.metadata(path)?.is_dir());
+        if page.matches(name, is_folder) {
+            rows.push(Row { name: name.to_owned(), is_folder, rank: page.rank(dir, path)? });
+            sources.insert(name, (dir, snapshot));
+        }
+    }
+    page.of(rows, |name| {
+        let (dir, snapshot) = sources[name];
+        deleted_entry(target, name, (dir, name.as_ref()), snapshot)
+    })
+}
+
 fn gone(target: &Target, page: &Page) -> Result<Value, Failure> {
-    let dir = target.open(&target.path)?;
-    let removed = restore::removed_from(&dir)?;
+    let removed = restore::removed_from(&target.path, &|path| target.open(path))?.entries;
     let mut rows = Vec::new();
-    for (name, snapshot) in removed.iter().filter(|(name, _)| page.matches(name, false)) {
+    for (name, (place, snapshot)) in removed.iter().filter(|(name, _)| page.matches(name, false)) {
         // This list shows when an entry was last seen instead of its modification time.
         let rank = match page.order {
             Order::Time => timestamp(snapshot.made).seconds.into(),
-            _ => page.rank(&dir, &snapshot.way_to(name))?,
+            _ => page.rank(&place.dir, &place.way(Some(snapshot)))?,
         };
         rows.push(Row { name: name.clone(), is_folder: false, rank });
     }
     page.of(rows, |name| {
-        let snapshot = &removed[name];
-        let mut entry = entry(target, name, &dir, &snapshot.way_to(name))?;
-        entry["at"] = snapshot.name.as_str().into();
+        let (place, snapshot) = &removed[name];
+        let way = place.way(Some(snapshot));
+        let mut entry = deleted_entry(target, name, (&place.dir, &way), snapshot)?;
         entry["seen"] = timestamp(snapshot.made).seconds.into();
-        entry["since"] = "deleted".into();
         Ok(entry)
     })
+}
+
+fn deleted_entry(
+    target: &Target,
+    name: &OsStr,
+    (dir, way): (&Dir, &Path),
+    snapshot: &Snapshot,
+) -> Result<Value, PathError> {
+    let mut entry = entry(target, name, dir, way)?;
+    entry["at"] = snapshot.name.as_str().into();
+    entry["since"] = "deleted".into();
+    Ok(entry)
 }
 
 /// Describes the entry `name` of the target folder. `way` is the entry's path relative to `dir`.
@@ -224,7 +253,7 @@ fn entry(target: &Target, name: &OsStr, dir: &Dir, way: &Path) -> Result<Value, 
 
 pub(super) async fn versions(app: Shared, params: Params) -> Answer {
     let list = |target: &Target| {
-        let (_, versions) = restore::versions(&target.path, &|path| target.open(path))?;
+        let versions = restore::versions(&target.path, &|path| target.open(path))?;
         Ok(Json(versions.iter().map(Version::json).collect()))
     };
     app.mounts.at(params.path()?, list).await
@@ -237,7 +266,7 @@ pub(super) async fn snapshots(app: Shared, params: Params) -> Answer {
         json!({ "name": snapshot.name, "time": time, "automatic": automatic })
     };
     let list = move |target: &Target| {
-        let (_, versions) = restore::versions(&target.path, &|path| target.open(path))?;
+        let versions = restore::versions(&target.path, &|path| target.open(path))?;
         Ok(Json(versions.into_iter().filter_map(|version| version.snapshot).map(told).collect()))
     };
     app.mounts.at(params.path()?, list).await

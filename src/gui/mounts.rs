@@ -15,7 +15,7 @@ use super::failure::Failure;
 use super::machine::ThisMachine;
 use okapifs_runtime::system::beneath::{Dir, PathError};
 use okapifs_runtime::task;
-use okapifs_tools::restore::Place;
+use okapifs_tools::restore::{self, LastState};
 
 const THREADS_MAX: usize = 16;
 /// How long a request waits for a free thread.
@@ -97,8 +97,14 @@ impl Target {
         let Some(name) = snapshot else {
             return Ok((self.root.dir("")?, self.below(&self.path)?.to_owned()));
         };
-        let (place, snapshot) = Place::in_snapshot(&self.path, name, &|path| self.open(path))?;
-        Ok((place.dir, snapshot.way_to(place.below)))
+        let (place, snapshot) = restore::in_snapshot(&self.path, name, &|path| self.open(path))?;
+        Ok((place.dir.dir("")?, place.way(Some(&snapshot))))
+    }
+
+    /// If the target is a deleted folder that was last seen in this snapshot, returns the files
+    /// that a restore would bring back, down to `depth` levels.
+    pub(super) fn last_state(&self, at: &str, depth: usize) -> Result<Option<LastState>, Failure> {
+        Ok(LastState::read(&self.path, (at, depth), &|path| self.open(path))?)
     }
 
     fn below<'a>(&self, path: &'a Path) -> Result<&'a Path, PathError> {

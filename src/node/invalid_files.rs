@@ -1,5 +1,7 @@
-//! Finds the configuration files with which a process of a node could not start.
+//! Finds the configuration files with which a process of a node could not start, and the keys that
+//! its disks expose.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use okapifs_config::node_dir::NodeDir;
@@ -19,6 +21,24 @@ pub(crate) fn invalid_files(node: &NodeDir) -> Vec<(String, String)> {
         found.extend([invalid(&home, ServerFile::load), invalid(&home, MonitorFile::load)]);
     }
     found.into_iter().flatten().collect()
+}
+
+/// Returns the directory of each member whose key all users can read, with a sentence about it.
+pub(crate) fn exposed_members(node: &NodeDir) -> impl Iterator<Item = (String, String)> {
+    let is_open = |home: &Path| {
+        let mode = |below: &str| home.join(below).metadata().map(|found| found.mode());
+        Ok(mode("")? & 0o001 != 0 && mode("tls/node.key")? & 0o004 != 0)
+    };
+    let names = [node.servers(), node.monitors()].into_iter().flatten().flatten();
+    let homes = names.map(|name| node.of(&name));
+    // A disk that does not answer has a warning of its own.
+    homes.filter(move |home| member_disk::visit(home, is_open).unwrap_or(false)).map(|home| {
+        let shown = home.display();
+        let why = format!(
+            "all users can read the key and the data in {shown}: mount its disk with `-o umask=077` if that is exFAT or NTFS, or else run `chmod -R go= {shown}/`"
+        );
+        (shown.to_string(), why)
+    })
 }
 
 /// Returns the path of a configuration file and a sentence, if the file exists but is invalid.

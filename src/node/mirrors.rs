@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use super::units;
 use okapifs_config::node_dir::NodeDir;
 use okapifs_config::{ConfigFile, MirrorEntry, MirrorsFile, find};
+use okapifs_protocol::wire::mirrors::RETRY_DELAY_S;
 use okapifs_runtime::system::files::SECRET;
 use okapifs_text::path::quoted;
 use okapifs_tools::admin::Admin;
@@ -27,8 +28,7 @@ use okapifs_tools::mirror;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// After the agent has started, the mounts get this long before the first runs.
 const FIRST_DELAY: Duration = Duration::from_secs(30);
-/// A failed run is repeated after this time, unless its period is shorter.
-const RETRY_DELAY: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_secs(RETRY_DELAY_S);
 /// The log is emptied when it has grown to this size.
 const LOG_BYTES_MAX: u64 = 4 << 20;
 

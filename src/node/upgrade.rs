@@ -18,8 +18,9 @@ use okapifs_agent::processes::{Running, in_own_session};
 use okapifs_agent::stages::Role;
 use okapifs_config::find;
 use okapifs_config::node_dir::{AGENT, NodeDir};
+use okapifs_fuse::{MountEntry, refused_export};
 use okapifs_protocol::types::{MonitorRole, Program, ServerState};
-use okapifs_protocol::wire::admin::{Status, counted};
+use okapifs_protocol::wire::admin::{NFS_LEASES, Status, counted};
 use okapifs_runtime::system::proc;
 use okapifs_runtime::task;
 use okapifs_text::print;
@@ -60,6 +61,13 @@ pub fn run(dir: &NodeDir, on_scan: OnScan) -> anyhow::Result<()> {
     // A machine that only mounts has no node, and one that has not joined has no configuration.
     if let Ok(cluster) = find::configured(&dir.client()).or_else(|_| find::cluster(None)) {
         old_cluster::refuse_if_running(&cluster)?;
+    }
+    let mounts = MountEntry::all()?.into_iter().filter(MountEntry::is_okapifs);
+    if let Some(mountpoint) = refused_export(mounts.map(|mount| mount.mountpoint)) {
+        bail!(
+            "no process was restarted, because the new mount at {} would refuse the NFS server; {NFS_LEASES}. Then run `okapifs upgrade` again",
+            mountpoint.display()
+        );
     }
     if let Some(agent) = dir.process(AGENT) {
         if let Some((_, mistake)) = invalid_files(dir).first() {

@@ -36,6 +36,7 @@ mod interrupts;
 mod janitor;
 mod leases;
 mod lending;
+mod lineage;
 mod locks;
 mod machines;
 mod mappings;
@@ -52,6 +53,7 @@ mod policies;
 mod posix;
 mod previous_release;
 mod privacy;
+mod privileges;
 mod programs;
 mod races;
 mod rebuild;
@@ -131,6 +133,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("races", races::TESTS),
     ("sharing", sharing::TESTS),
     ("mounting", mounting::TESTS),
+    ("lineage", lineage::TESTS),
     ("locks", locks::TESTS),
     ("failing_reads", failing_reads::TESTS),
     ("full", full::TESTS),
@@ -150,6 +153,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("restore", restore::TESTS),
     ("policies", policies::TESTS),
     ("privacy", privacy::TESTS),
+    ("privileges", privileges::TESTS),
     ("snapshot_readers", snapshot_readers::TESTS),
     ("metrics", metrics::TESTS),
     ("machines", machines::TESTS),

@@ -25,7 +25,7 @@ tests![
     a_read_only_mount_can_be_remounted_writable,
     setuid_programs_and_devices_work_only_where_they_are_allowed: Quick,
     synchronous_changes_wait_for_the_monitors,
-    an_nfs_server_with_delegations_causes_one_warning,
+    an_nfs_server_with_delegations_is_refused,
     a_replaced_mount_repeats_no_metric,
     a_long_source_of_silent_monitors_is_mounted: Waits,
     a_user_namespace_can_mount,
@@ -112,20 +112,24 @@ fn synchronous_changes_wait_for_the_monitors() {
 }
 
 /// A thread with the name of the NFS server's threads stands in for it.
-fn an_nfs_server_with_delegations_causes_one_warning() {
+fn an_nfs_server_with_delegations_is_refused() {
     if fs::read_to_string("/proc/sys/fs/leases-enable").expect("read").trim() != "1" {
         skip("the sysctl fs.leases-enable is off");
     }
     let cluster = Cluster::new(3, 2, 1);
-    let warnings_after_use_by = |name: &str| {
+    let write_as = |name: &str| {
         let file = cluster.mnt().join("file");
         let user = thread::Builder::new().name(name.to_owned()).spawn(|| fs::write(file, ""));
-        user.expect("started").join().expect("no panic").expect("written");
-        cluster.mount_log().matches("fs.leases-enable=0").count()
+        user.expect("started").join().expect("no panic").map_err(|error| error.raw_os_error())
     };
-    stays("there is no warning", A_WHILE, || warnings_after_use_by("editor") == 0);
-    wait_for("the mount warns", SOON, || (warnings_after_use_by("nfsd") > 0).then_some(()));
-    stays("there is one warning", A_WHILE, || warnings_after_use_by("nfsd") == 1);
+    for _ in 0..2 {
+        assert_eq!([write_as("editor"), write_as("nfsd")], [Ok(()), Err(Some(libc::EACCES))]);
+    }
+    wait_for("the status and the log say why", SOON, || {
+        let is_in_status = cluster.status()["reasons"].to_string().contains("fs.leases-enable=0");
+        (is_in_status && cluster.mount_log().matches("fs.leases-enable=0").count() == 1)
+            .then_some(())
+    });
 }
 
 fn a_replaced_mount_repeats_no_metric() {

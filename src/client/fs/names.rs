@@ -46,6 +46,9 @@ impl Fs {
                 Err(Errno::NotFound) if self.is_snapdir(name) && !parent.is_past() => {
                     return self.snapshots_of(parent).await;
                 }
+                Err(Errno::Stale) => {
+                    return self.must_be_covered(parent).await.and(Err(Errno::Stale));
+                }
                 found => found?,
             };
             match self.freshen(found, session).await {

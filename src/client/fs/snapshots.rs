@@ -13,6 +13,7 @@ use okapifs_protocol::types::{Attr, Errno, FileKind, Gates, Ino};
 use okapifs_protocol::wire::metadata::MUTATIONS_MAX;
 use okapifs_protocol::wire::mirrors::TEMPORARY;
 use okapifs_protocol::wire::queries::{Answer, DirEntry, OPEN_SNAPSHOT_INTERVAL, Query};
+use okapifs_protocol::wire::survey::{Cursor, Row, Step, Survey};
 use okapifs_runtime::sometimes;
 
 /// The position of the first entry, after `.` and `..`.
@@ -33,6 +34,50 @@ impl Fs {
     /// Holds the snapshot that contains an inode, if any. Call this when opening the inode.
     pub fn hold_snapshot(&self, ino: Ino) -> Option<SnapshotHold> {
         self.session.past.hold(ino)
+    }
+
+    /// Fails if a directory is a nested volume that its snapshot does not cover. An empty directory
+    /// in its place would let a backup succeed without the volume's files.
+    pub async fn must_be_covered(&self, dir: Ino) -> Result<(), Errno> {
+        let Some(nested) = self.session.past.nested(dir) else { return Ok(()) };
+        match self.session.query(nested.attr()).await {
+            Err(Errno::Stale) => Err(Errno::CrossVolume),
+            shown => shown.map(drop),
+        }
+    }
+
+    /// Returns the number of names that an inode from a snapshot has now, as far as this client may
+    /// see them.
+    pub(super) async fn present_links(&self, ino: Ino) -> Result<u32, Errno> {
+        let (_, ino) = self.session.past.origin(ino).ok_or(Errno::NoAttribute)?;
+        match unpack!(Answer::Attr, self.session.query(Query::Attr { ino }).await) {
+            Err(Errno::Stale | Errno::AccessDenied) => Ok(0),
+            attr => attr.map(|attr| attr.nlink),
+        }
+    }
+
+    /// Returns the path that a file had in a snapshot, and the gates on that path. `place` is the
+    /// end of an [`EARLIER_PATH_ATTRIBUTE`](okapifs_protocol::wire::queries::EARLIER_PATH_ATTRIBUTE).
+    pub async fn earlier_path(&self, ino: Ino, place: &[u8]) -> Result<(Vec<u8>, Gates), Errno> {
+        let parts = str::from_utf8(place).ok().and_then(|text| text.split_once('.'));
+        let parts = parts.and_then(|(top, name)| Some((Ino(top.parse().ok()?), name)));
+        let (top, name) = parts.ok_or(Errno::NoAttribute)?;
+        let found = self.session.snapshots(top).await?.into_iter().find(|it| it.name == name);
+        let snapshot = found.ok_or(Errno::NoAttribute)?.id;
+        let ino = self.session.past.origin(ino).map_or(ino, |(_, real)| real);
+        let (mut names, mut below) = (Vec::new(), ino);
+        while below != top || names.is_empty() {
+            let survey = Survey::Names { top, at: Some(snapshot), ino: below };
+            let rows = self.survey(Step { survey, cursor: Cursor::default() }).await?.rows;
+            let Some(Row::Name(name)) = rows.into_iter().next() else {
+                return Err(Errno::NoAttribute);
+            };
+            below = name.dir;
+            names.push(name);
+        }
+        let query = Query::Gates { snapshot, entered: ino, dir: names[0].dir, ino };
+        let gates = self.local_gates(self.session.query(query).await)?;
+        Ok((Vec::from_iter(names.into_iter().rev().map(|name| name.bytes)).join(&b'/'), gates))
     }
 
     /// The name for `.snapshot` that works on every mount, and that no file can get.
@@ -132,14 +177,15 @@ impl Fs {
         {
             self.save_dirty_attrs(&file).await?;
         }
-        let gates = |answer: Result<Answer, Errno>| {
-            let mut gates = unpack!(Answer::Gates, answer)?;
-            if let Some(ids) = self.acl_ids() {
-                gates.all_mut().for_each(|gate| ids.incoming(&mut gate.acl));
-            }
-            Ok(gates)
-        };
-        self.session.query_all(queries).await.into_iter().map(gates).collect()
+        self.session.query_all(queries).await.into_iter().map(|it| self.local_gates(it)).collect()
+    }
+
+    fn local_gates(&self, answer: Result<Answer, Errno>) -> Result<Gates, Errno> {
+        let mut gates = unpack!(Answer::Gates, answer)?;
+        if let Some(ids) = self.acl_ids() {
+            gates.all_mut().for_each(|gate| ids.incoming(&mut gate.acl));
+        }
+        Ok(gates)
     }
 
     /// Extracts the attributes from the reply to [`Shown::attr`].

@@ -118,6 +118,12 @@ impl Fs {
         self.change_inode(ino, &[], &op).await.map(drop)
     }
 
+    /// On a client with root squash, returns the ID that root has in permission checks.
+    pub fn squashed_root(&self) -> Option<u32> {
+        let map = self.session.id_map();
+        map.policy().root_squash.then(|| map.shown(0))
+    }
+
     /// Returns the translation for ACLs, if the client has an ID map.
     pub(super) fn acl_ids(&self) -> Option<AclIds> {
         let map = self.session.id_map();
@@ -165,6 +171,7 @@ impl Fs {
                 let made = self.session.past.made(ino).ok_or(Errno::NoAttribute)?;
                 Ok(made.seconds.to_string().into_bytes())
             }
+            b"links" => Ok(self.present_links(ino).await?.to_string().into_bytes()),
             b"snapdir" => self.snapdir_in(ino).await,
             b"encryption" => {
                 let volume = self.getattr(ino).await?.volume.present();

@@ -9,10 +9,11 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::entry::{self, Body, Entry, ParkedFile};
 use super::spool::{self, Spool};
@@ -26,6 +27,8 @@ use okapifs_runtime::task;
 /// How long the start of a mount waits for each half of a replay: the loading, and the changes.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(20);
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
+/// `status` warns for this long after the mount has refused the NFS server.
+const NFS_WARNING_TIME: Duration = Duration::from_mins(10);
 /// The cluster is out of reach if no renewal was answered for this long, which outlasts an election.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 const SILENCE_INTERVAL: Duration = Duration::from_millis(250);
@@ -257,7 +260,11 @@ async fn delete_saved_copies(fs: Weak<Fs>, spool: Arc<Spool>) {
 
 async fn report(fs: Weak<Fs>, spool: Arc<Spool>) {
     let (mut entries, mut told) = (BTreeMap::new(), MountTroubles::default());
+    let mut refused_nfs_at = None;
     while let Some(session) = fs.upgrade().map(|fs| Arc::clone(&fs.session)) {
+        if session.has_refused_nfs.swap(false, Ordering::Relaxed) {
+            refused_nfs_at = Some(Instant::now());
+        }
         let (counted, boot) = (Arc::clone(&spool), session.machine().1);
         let counting = task::blocking(move || (count(&counted, &boot, &mut entries), entries));
         let Ok((parked, known)) = counting.await else { return };
@@ -267,6 +274,7 @@ async fn report(fs: Weak<Fs>, spool: Arc<Spool>) {
             parked,
             parked_in: if is_named { spool.dir.display().to_string() } else { String::new() },
             lacks_sentinel: session.journal.lacks_sentinel(),
+            refuses_nfs: refused_nfs_at.is_some_and(|at| at.elapsed() < NFS_WARNING_TIME),
         };
         // A new leader knows nothing, so troubles are repeated.
         let is_news = troubles != told || troubles != MountTroubles::default();

@@ -90,6 +90,8 @@ pub struct Session {
     reopening: tokio::sync::Mutex<()>,
     /// Whether every change must be durable when its call returns (the mount option `dirsync`).
     pub(crate) is_dirsync: AtomicBool,
+    /// Set whenever the mount refuses the NFS server, and cleared by the next report of that.
+    pub has_refused_nfs: AtomicBool,
     /// Set by [`Self::end`].
     has_ended: AtomicBool,
     lost: mpsc::UnboundedSender<SessionId>,
@@ -167,6 +169,7 @@ impl Session {
             keys: Mutex::default(),
             parking_key: Mutex::new(JournaledMap::new(&journal)),
             past: SnapshotDirs::new(&journal),
+            has_refused_nfs: AtomicBool::new(false),
             deferred: DeferredQueue::default(),
             reopening: tokio::sync::Mutex::default(),
             is_dirsync: AtomicBool::new(false),

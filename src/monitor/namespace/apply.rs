@@ -138,6 +138,10 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
         Action::CreateSnapshot { directory, name } => {
             return retention::create(txn, at, *directory, name);
         }
+        Action::CreateNestedSnapshot { directory, name } => {
+            return retention::create_nested(txn, at, *directory, name);
+        }
+        Action::SetRunningTime(time) => txn.put(&keys::running_time(), time),
         Action::CreateTemporary { directory, name } => {
             return mirrors::create_snapshots(txn, at, *directory, name);
         }

@@ -5,6 +5,7 @@
 
 use bincode::{Decode, Encode};
 
+use super::records::RunningTime;
 use super::trust::action::{TrustAction, TrustOutcome};
 use crate::store::Batch;
 use okapifs_protocol::types::{
@@ -433,6 +434,15 @@ pub enum Action {
         /// One of the ended mount's sessions.
         earlier: SessionId,
     },
+    /// Like [`Self::CreateSnapshot`], and the snapshot also covers the volumes below.
+    CreateNestedSnapshot {
+        /// The volume's directory.
+        directory: Ino,
+        /// The snapshot's name.
+        name: String,
+    },
+    /// Stores the running time that the leader has measured.
+    SetRunningTime(RunningTime),
 }
 
 /// A client's mutation, as the leader has decided to log it.

@@ -25,7 +25,7 @@ pub(super) fn drop_snapshots(
     let is_protected = protection::of_snapshots(txn, volume)?;
     let mut dropped: Vec<(OpSeq, Snapshot)> =
         snapshots::standing(txn, volume).collect::<Result<_, _>>()?;
-    dropped.retain(|(op, one)| !one.is_named() && !is_protected(*op) && names.contains(&one.name));
+    dropped.retain(|(op, it)| !it.is_permanent() && !is_protected(*op) && names.contains(&it.name));
     for (op, snapshot) in &dropped {
         txn.put(&keys::snapshot(volume, *op), &Snapshot { deleted: true, ..snapshot.clone() });
     }

@@ -188,6 +188,7 @@ pub(super) fn of(
     }
     gates.above_since = since.above;
     gates.itself_since.retain(|gate| !walked.contains(gate));
+    gates.itself_since.extend(removers(read, snapshot, &path)?);
     for above in [&mut gates.above_then, &mut gates.above_since] {
         let mut seen = HashSet::new();
         above.retain(|gate| {
@@ -195,6 +196,23 @@ pub(super) fn of(
         });
     }
     Ok(gates)
+}
+
+/// Returns the gate of the users who could have removed the inode at the end of a path, if it is
+/// gone. A removal withdraws a file from all others, except in a named snapshot.
+fn removers(
+    read: &dyn Read,
+    snapshot: SnapshotId,
+    path: &[Step],
+) -> Result<Option<Gate>, StoreError> {
+    let [.., dir, last] = path else { return Ok(None) };
+    let record = get(read, &keys::snapshot(snapshot.volume, snapshot.op))?;
+    if record.is_some_and(|it| it.is_permanent())
+        || get(read, &keys::inode(last.ino))?.is_some_and(|inode| inode.nlink > 0)
+    {
+        return Ok(None);
+    }
+    Ok(Some(gate(&Past::new(read, snapshot), dir.ino, &dir.inode)?.of_removers()))
 }
 
 /// One component of a path in a snapshot.

@@ -40,7 +40,7 @@ const LOOK: usize = 512;
 
 /// Returns true if any snapshot exists, including a deleted one that is not fully swept. Otherwise
 /// no record is kept.
-pub(super) fn is_any(read: &dyn Read) -> Result<bool, StoreError> {
+pub(crate) fn is_any(read: &dyn Read) -> Result<bool, StoreError> {
     Ok(last(read, &keys::all::<Snapshot>())?.is_some())
 }
 
@@ -85,9 +85,10 @@ pub(super) fn end(txn: &mut Txn<'_>, volume: VolumeId) -> Result<bool, StoreErro
 fn keeps_files(read: &dyn Read, volume: VolumeId) -> Result<bool, StoreError> {
     let mut oldest = OpSeq(0);
     if follows(read, Rule::SeparateSnapshots)? {
-        // Records that only deleted or temporary snapshots show cannot be restored.
-        let is_temporary = |(_, snapshot): &(OpSeq, Snapshot)| snapshot.is_temporary();
-        let first = standing(read, volume).find(|found| !found.as_ref().is_ok_and(is_temporary));
+        // Records that only deleted or temporary snapshots show cannot be restored, and a part
+        // never keeps its volume.
+        let is_ignored = |(_, it): &(OpSeq, Snapshot)| it.is_temporary() || it.part_of().is_some();
+        let first = standing(read, volume).find(|found| !found.as_ref().is_ok_and(is_ignored));
         let Some((op, _)) = first.transpose()? else { return Ok(false) };
         oldest = op;
     }

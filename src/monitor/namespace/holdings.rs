@@ -22,13 +22,14 @@ use std::collections::BTreeMap;
 use super::keys::{self, Keyed};
 use super::level::follows;
 use super::records::{Dead, Holding, Protection, Size, Snapshot, Volume};
+use super::running_time::Clocks;
+use super::spared::{self, Budget, Candidates, Run};
 use super::txn::{Txn, exists, get, parse, scan};
 use super::{mirrors, usage};
 use crate::migrations::Rule;
 use crate::store::{Batch, Read, StoreError};
 use okapifs_protocol::types::{OpSeq, VolumeId};
 use okapifs_protocol::wire::queries::SnapshotId;
-use okapifs_runtime::steady::Aging;
 
 /// The metadata that a snapshot from before the counting is assumed to hold, in bytes.
 const UNCOUNTED_METADATA: u64 = 1 << 20;
@@ -130,8 +131,11 @@ pub(crate) struct Footprint {
     pub(crate) live_bytes: u64,
     /// The bytes of live and kept files, and the metadata of kept ones.
     pub(crate) total: Size,
-    /// Kept bytes that no named or protected snapshot shows, and no running mirror needs.
+    /// Kept bytes that no named, protected or spared snapshot shows, and no running mirror needs.
     pub(crate) yielding_bytes: u64,
+    /// For a volume with a history: the bytes that only [`spared`] snapshots keep, and their share
+    /// of the reserve.
+    pub(crate) spared: Option<(u64, u64)>,
     /// Kept bytes that no snapshot shows any more, and that are being freed.
     pub(crate) leaving_bytes: u64,
     /// The standing snapshots, oldest first.
@@ -144,8 +148,9 @@ pub(crate) struct Held {
     pub(crate) name: String,
     /// When it was made, in seconds since 1970.
     pub(crate) time: i64,
+    pub(crate) is_of_last_day: bool,
     /// The size of the records that no later, named or protected snapshot shows, without
-    /// `in_use_bytes`.
+    /// `in_use_bytes` and spared bytes.
     pub(crate) size: Size,
     /// The index of the first snapshot that must go with this one to free those bytes.
     pub(crate) bytes_from: usize,
@@ -160,45 +165,74 @@ pub(crate) struct Held {
 /// Returns the footprint of every volume. The work grows with the snapshots, not with the files.
 pub(crate) fn footprints(
     read: &dyn Read,
-    ages: Aging,
+    clocks: &Clocks,
+    budgets: &BTreeMap<VolumeId, Budget>,
     is_read: impl Fn(SnapshotId) -> bool,
 ) -> Result<Vec<Footprint>, StoreError> {
     let counted_since = match get(read, &keys::holdings_since())? {
         Some(counter) => OpSeq(counter.value),
         None => OpSeq(u64::MAX),
     };
-    let of = |(volume, record): (VolumeId, Volume)| {
+    let (mut footprints, mut candidates) = (Vec::new(), Vec::new());
+    for found in scan(read, &keys::all::<Volume>()) {
+        let (volume, record) = found?;
         let is_in_use = |op, snapshot: &Snapshot| {
-            mirrors::is_new(snapshot, ages) || is_read(SnapshotId { volume, op })
+            mirrors::is_new(snapshot, clocks.dates) || is_read(SnapshotId { volume, op })
         };
-        let found = footprint(read, volume, counted_since, is_in_use)?;
-        Ok(Footprint { quota_bytes: record.policy.bytes_max, ..found })
-    };
-    scan(read, &keys::all::<Volume>()).map(|found| found.and_then(of)).collect()
+        let (found, history) = footprint(read, volume, (clocks, counted_since), is_in_use)?;
+        let budget = budgets.get(&volume).copied().unwrap_or_default();
+        footprints.push(Footprint { quota_bytes: record.policy.bytes_max, ..found });
+        candidates.push(Candidates { budget, ..history });
+    }
+    spared::spare(&mut candidates);
+    for (footprint, history) in footprints.iter_mut().zip(candidates) {
+        let spared = (history.spared_bytes, history.share_of(history.spared_bytes));
+        footprint.spared = exists(read, &keys::history(footprint.volume))?.then_some(spared);
+        history.runs.iter().for_each(|run| footprint.add(run));
+    }
+    Ok(footprints)
 }
 
+impl Footprint {
+    /// Counts data that goes with the last snapshot that shows it.
+    fn add(&mut self, run: &Run) {
+        let (first, held) = (*run.snapshots.start(), &mut self.snapshots[*run.snapshots.end()]);
+        if run.is_in_use {
+            held.in_use_bytes += run.bytes;
+            held.in_use_from = held.in_use_from.min(first);
+        } else {
+            held.size.bytes += run.bytes;
+            held.bytes_from = held.bytes_from.min(first);
+            self.yielding_bytes += run.bytes;
+        }
+    }
+}
+
+/// Returns a volume's footprint without the data that could give way, and that data.
 fn footprint(
     read: &dyn Read,
     volume: VolumeId,
-    counted_since: OpSeq,
+    (clocks, counted_since): (&Clocks, OpSeq),
     is_in_use: impl Fn(OpSeq, &Snapshot) -> bool,
-) -> Result<Footprint, StoreError> {
+) -> Result<(Footprint, Candidates), StoreError> {
     let protection = get(read, &keys::protection(volume))?;
     let (mut ops, mut pins, mut snapshots) = (Vec::new(), Vec::new(), Vec::new());
-    let mut in_use = Vec::new();
+    let (mut in_use, mut history) = (Vec::new(), Candidates::default());
     for found in scan(read, &keys::snapshots(volume)) {
         let ((_, op), snapshot) = found?;
         if snapshot.deleted {
             continue;
         }
         let covers = |protection: &Protection| protection.covers(op);
-        if snapshot.is_named() || protection.as_ref().is_some_and(covers) {
+        if snapshot.is_permanent() || protection.as_ref().is_some_and(covers) {
             pins.push(op);
         } else if snapshot.is_temporary() && is_in_use(op, &snapshot) {
             in_use.push(op);
         }
-        let (name, time, own) = (snapshot.name, snapshot.time.seconds, ops.len());
-        let held = Held { name, time, ..Held::default() };
+        let (is_of_last_day, own) = (clocks.is_of_last_day(op, &snapshot), ops.len());
+        history.recent.extend((is_of_last_day && snapshot.is_automatic()).then_some(own));
+        let (name, time) = (snapshot.name, snapshot.time.seconds);
+        let held = Held { name, time, is_of_last_day, ..Held::default() };
         snapshots.push(Held { bytes_from: own, metadata_from: own, in_use_from: own, ..held });
         ops.push(op);
     }
@@ -219,16 +253,9 @@ fn footprint(
             let first = ops.partition_point(|op| op < since);
             held.size.metadata += size.metadata;
             held.metadata_from = held.metadata_from.min(first);
-            if size.bytes == 0 {
-                continue;
-            }
-            if used.is_some_and(|used| since <= used) {
-                held.in_use_bytes += size.bytes;
-                held.in_use_from = held.in_use_from.min(first);
-            } else {
-                held.size.bytes += size.bytes;
-                held.bytes_from = held.bytes_from.min(first);
-                yielding_bytes += size.bytes;
+            if size.bytes > 0 {
+                let is_in_use = used.is_some_and(|used| since <= used);
+                history.runs.push(Run { snapshots: first..=index, bytes: size.bytes, is_in_use });
             }
         }
     }
@@ -247,15 +274,8 @@ fn footprint(
     let live_bytes = usage::of(read, volume)?.bytes;
     let total = Size { bytes: live_bytes + kept, metadata: counted.metadata };
     let leaving_bytes = if uncounted == 0 { rest } else { 0 };
-    Ok(Footprint {
-        volume,
-        quota_bytes: None,
-        live_bytes,
-        total,
-        yielding_bytes,
-        leaving_bytes,
-        snapshots,
-    })
+    let found = Footprint { volume, live_bytes, total, snapshots, ..Footprint::default() };
+    Ok((Footprint { yielding_bytes, leaving_bytes, ..found }, history))
 }
 
 /// Returns true if a holding belongs to a snapshot, and counts nothing that was born after it.

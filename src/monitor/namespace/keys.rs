@@ -26,6 +26,7 @@
 //! HG/ key                     Guard      permissions that guard a snapshot or a key's old versions
 //! I/ ino:8                    Inode
 //! J/ session:8                Evicted
+//! JW/ session:8               EvictedGrants
 //! K/ ino:8                    Locks      all locks on a file, so that locking takes one read
 //! KC/ ino:8                   Courtesy   ended locks that their mounts may reclaim
 //! KD/ ino:8                   LockDelegation
@@ -64,6 +65,7 @@
 //! meta/holdings_since         Counter    the action from which NB counts
 //! meta/op_seq                 Counter    the latest action
 //! meta/recovery               Recovery   the latest recovery from the loss of the monitors
+//! meta/running_time           RunningTime
 //! meta/next_I, meta/next_S    Counter    the next range of inode numbers or stripe ids
 //! ```
 //!
@@ -79,11 +81,11 @@ use smallvec::SmallVec;
 use super::records::{
     AnnouncedStop, Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter,
     Courtesy, Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord,
-    Evicted, Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode, InodeReservation,
-    LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move,
-    Old, Orphan, Piece, Protection, Range, Receipt, Record, Recovery, Reference, Reservation,
-    Server, Session, SessionSubtree, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage,
-    Volume, VolumeHome, Xattr,
+    Evicted, EvictedGrants, Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode,
+    InodeReservation, LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord,
+    Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Record, Recovery, Reference,
+    Reservation, RunningTime, Server, Session, SessionSubtree, Shard, SlotReply, Snapshot, Stripe,
+    Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
 };
 use crate::store::{Slice, prefix_end};
 use okapifs_protocol::crypto::Role;
@@ -292,6 +294,7 @@ keyed! {
     Guard "HG/" -> Vec<u8> = |f| Some(f.rest());
     Inode "I/" -> Ino = |f| f.u64().map(Ino);
     Evicted "J/" -> SessionId = |f| f.u64().map(SessionId);
+    EvictedGrants "JW/" -> SessionId = |f| f.u64().map(SessionId);
     Locks "K/" -> Ino = |f| f.u64().map(Ino);
     Courtesy "KC/" -> Ino = |f| f.u64().map(Ino);
     LockDelegation "KD/" -> Ino = |f| f.u64().map(Ino);
@@ -411,6 +414,10 @@ pub(super) fn session(session: SessionId) -> Key<Session> {
 }
 
 pub(super) fn session_subtree(session: SessionId) -> Key<SessionSubtree> {
+    key(&[&be(session.0)])
+}
+
+pub(super) fn evicted_grants(session: SessionId) -> Key<EvictedGrants> {
     key(&[&be(session.0)])
 }
 
@@ -770,6 +777,10 @@ pub(super) fn feature_level() -> Key<Counter> {
 /// The action that raised the level to 4, from which the state counts what snapshots hold.
 pub(super) fn holdings_since() -> Key<Counter> {
     Key::new(b"meta/holdings_since".into())
+}
+
+pub(super) fn running_time() -> Key<RunningTime> {
+    Key::new(b"meta/running_time".into())
 }
 
 pub(super) fn recovery() -> Key<Recovery> {

@@ -8,17 +8,17 @@ use std::collections::BTreeSet;
 use super::command::Outcome;
 use super::inodes::At;
 use super::records::{MirrorRecord, Snapshot};
+use super::snapshots::VOLUMES_MAX;
 use super::txn::{Txn, scan};
 use super::{keys, query, snapshots};
 use crate::store::{Read, StoreError};
+use okapifs_protocol::crypto::Role;
 use okapifs_protocol::types::{Ino, VolumeId, limits};
 use okapifs_protocol::wire::mirrors::{Mirror, TEMPORARY, TEXT_BYTES_MAX, TOO_MANY_SNAPSHOTS};
 use okapifs_protocol::wire::queries::SnapshotId;
 use okapifs_runtime::steady::Aging;
 
 const MIRRORS_MAX: usize = 200;
-/// Maximum number of volumes that one command takes snapshots of.
-const VOLUMES_MAX: usize = 500;
 /// Maximum number of temporary snapshots per volume.
 const TEMPORARY_MAX: usize = 1_000;
 /// A new temporary snapshot is kept for this many seconds even if nothing uses it.
@@ -102,6 +102,11 @@ pub(super) fn record(
 pub(crate) fn all(read: &dyn Read) -> Result<Vec<MirrorRecord>, StoreError> {
     let found = scan(read, &keys::all::<MirrorRecord>());
     found.map(|found| found.map(|(_, record)| record)).collect()
+}
+
+/// Returns true if the machine that made a mirror is no longer a member.
+pub(crate) fn is_abandoned(read: &dyn Read, record: &MirrorRecord) -> Result<bool, StoreError> {
+    Ok(query::member(read, Role::Client, &record.owner)?.is_some_and(|member| member.revoked))
 }
 
 /// Returns true if a temporary snapshot is so new that its reader may not have begun yet.

@@ -56,7 +56,9 @@
 //! `protection` decide when they are created and deleted, and `early_drops` records those that are
 //! dropped because space is short. `history` and `shelving` keep the records that they show,
 //! `holdings` counts those records, [`snapshot_view`] reads them, and `sweep` frees them. `mirrors`
-//! manages the temporary snapshots of `okapifs diff` and `okapifs mirror`.
+//! manages the temporary snapshots of `okapifs diff` and `okapifs mirror`, and `parts` extends a
+//! named snapshot to nested volumes. `running_time` measures the age of snapshots, and `spared`
+//! chooses those that never give way to writers.
 
 /// Asserts in debug builds and in all tests, so also in an optimized simulator. A release does not
 /// check it, because all monitors apply the same command, and a panic would stop all of them.
@@ -104,6 +106,7 @@ mod mirrors;
 mod monitors;
 mod moves;
 mod orphans;
+mod parts;
 mod paths;
 mod protection;
 pub mod query;
@@ -115,11 +118,13 @@ mod relocate;
 mod rename;
 mod retention;
 mod rise;
+mod running_time;
 mod servers;
 mod sessions;
 mod shelving;
 pub mod snapshot_view;
 mod snapshots;
+mod spared;
 mod stripes;
 pub(crate) mod subtrees;
 mod sweep;

@@ -387,6 +387,17 @@ records! {
         at: Timestamp,
     }
 
+    /// `JW`: the volumes in which an evicted session held grants, and so may have unsaved changes.
+    EvictedGrants {
+        volumes: BTreeSet<VolumeId>,
+    }
+
+    /// `meta/running_time`: for how long the cluster has had a leader since some of its states.
+    RunningTime {
+        /// States in the order of the log, each with the seconds since it.
+        marks: Vec<(OpSeq, u64)>,
+    }
+
     /// `QA`: the outcome of an administrator's command, in case it is sent again.
     Receipt {
         /// The command's outcome.

@@ -11,16 +11,16 @@ use super::command::Outcome;
 use super::inodes::At;
 use super::level::follows;
 use super::records::{History, Protection, Snapshot};
+use super::running_time::Clocks;
 use super::snapshots::{self, name_of, named, standing};
 use super::txn::{Txn, exists, get, last, scan};
-use super::{keys, mirrors, protection, thinning};
+use super::{keys, mirrors, parts, protection, query, thinning};
 use crate::migrations::Rule;
 use crate::store::{Read, StoreError};
 use okapifs_protocol::types::{Ino, OpSeq, VolumeId, limits};
 use okapifs_protocol::wire::mutations::Op;
 use okapifs_protocol::wire::queries::SnapshotId;
 use okapifs_protocol::wire::retention::{Weakening, time_left};
-use okapifs_runtime::steady::Aging;
 
 /// Maximum number of named snapshots per volume.
 const SNAPSHOTS_MAX: usize = 1_000;
@@ -62,6 +62,24 @@ pub(super) fn create(
     let op = if is_apart { snapshots::before(at) } else { at.op };
     snapshots::insert(txn, at, SnapshotId { volume, op }, name.to_owned())?;
     Ok(Outcome::Done)
+}
+
+/// Like [`create`], and the snapshot also covers the volumes below.
+pub(super) fn create_nested(
+    txn: &mut Txn<'_>,
+    at: At,
+    directory: Ino,
+    name: &str,
+) -> Result<Outcome, StoreError> {
+    let volumes = query::volumes_under(txn, directory)?;
+    if let Some(refused) = parts::too_many(&volumes) {
+        return Ok(refused);
+    }
+    let created = create(txn, at, directory, name)?;
+    if created == Outcome::Done {
+        parts::add(txn, at, VolumeId::of(directory), &volumes)?;
+    }
+    Ok(created)
 }
 
 /// Sets for how many days a volume has a history; 0 is none. This also dismisses the warning that
@@ -160,6 +178,9 @@ pub(super) fn delete(txn: &mut Txn<'_>, directory: Ino, name: &str) -> Result<Ou
             time_left(left_s)
         )));
     }
+    if snapshot.is_named() {
+        parts::delete(txn, SnapshotId { volume, op })?;
+    }
     txn.put(&keys::snapshot(volume, op), &Snapshot { deleted: true, ..snapshot });
     Ok(Outcome::Done)
 }
@@ -184,7 +205,7 @@ pub(crate) fn history_since(read: &dyn Read, volume: VolumeId) -> Result<Option<
 /// name.
 pub(crate) fn superfluous(
     read: &dyn Read,
-    ages: Aging,
+    clocks: &Clocks,
     is_read: impl Fn(SnapshotId) -> bool,
 ) -> Result<Vec<(VolumeId, String)>, StoreError> {
     let mut automatic: BTreeMap<VolumeId, Vec<(OpSeq, Snapshot)>> = BTreeMap::new();
@@ -194,13 +215,16 @@ pub(crate) fn superfluous(
             automatic.entry(volume).or_default().push((op, snapshot));
         }
     }
-    let mut all = mirrors::unused(read, ages, &is_read)?;
+    let mut all = mirrors::unused(read, clocks.dates, &is_read)?;
     for (volume, snapshots) in automatic {
         let made: Vec<i64> = snapshots.iter().map(|(_, one)| one.time.seconds).collect();
         let (days, is_protected) = (days(read, volume)?, protection::of_snapshots(read, volume)?);
         let old = match days {
             0 => Vec::from_iter(0..made.len()),
-            days => thinning::superfluous(&made, ages, days),
+            days => {
+                let run_s = |index: usize| clocks.running.since(snapshots[index].0);
+                thinning::superfluous(&made, (clocks.dates, run_s), days)
+            }
         };
         for (op, snapshot) in old.into_iter().map(|index| &snapshots[index]) {
             if !is_protected(*op) && (days == 0 || !is_read(SnapshotId { volume, op: *op })) {

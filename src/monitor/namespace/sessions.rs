@@ -13,6 +13,8 @@
 //! session's inode numbers are kept just as long, because the process may have shown some to its
 //! programs and will create those files again.
 
+use std::collections::BTreeSet;
+
 use super::command::Outcome;
 use super::fail::Fail;
 use super::file_quota;
@@ -22,14 +24,15 @@ use super::level;
 use super::locks;
 use super::orphans;
 use super::quota;
-use super::records::{Counter, Evicted, Range, Session};
+use super::records::{Counter, Evicted, EvictedGrants, Range, Session};
 use super::stripes;
 use super::subtrees;
 use super::txn::{Txn, get, scan, take};
 use crate::migrations::Rule;
-use crate::store::StoreError;
+use crate::store::{Read, StoreError};
 use okapifs_protocol::crypto::Role;
-use okapifs_protocol::types::{Errno, Ino, OpSeq, SessionId, StripeId, limits};
+use okapifs_protocol::types::level::EVICTED_GRANTS_LEVEL;
+use okapifs_protocol::types::{Errno, Ino, OpSeq, SessionId, StripeId, VolumeId, limits};
 use okapifs_protocol::wire::metadata::{ClientInfo, TakeOver};
 use okapifs_protocol::wire::mutations::Reply;
 
@@ -87,7 +90,11 @@ pub(super) fn close(
     };
     let mut closing = session.closing.unwrap_or_default();
     if closing.grants != NO_MORE {
-        closing.grants = drop_grants(txn, id, closing.grants, &[])?;
+        let dropped;
+        (dropped, closing.grants) = drop_grants(txn, id, closing.grants, &[])?;
+        if evicted {
+            note_evicted_grants(txn, id, &dropped)?;
+        }
     }
     let are_next = closing.grants == NO_MORE && !is_breathless(txn);
     if are_next && closing.locks != NO_MORE {
@@ -111,9 +118,37 @@ pub(super) fn close(
     } else {
         drop_replies(txn, id)?;
         subtrees::forget(txn, id)?;
+        forget_evicted_grants(txn, id)?;
     }
     txn.delete(&keys::session(id));
     Ok(Outcome::Done)
+}
+
+/// Records the volumes of the inodes whose grants an evicted session has lost.
+fn note_evicted_grants(txn: &mut Txn<'_>, id: SessionId, inos: &[Ino]) -> Result<(), StoreError> {
+    if level::level(txn)? >= EVICTED_GRANTS_LEVEL {
+        let mut volumes = evicted_grants(txn, id)?.unwrap_or_default();
+        for ino in inos {
+            volumes.extend(get(txn, &keys::inode(*ino))?.map(|inode| inode.volume));
+        }
+        txn.put(&keys::evicted_grants(id), &EvictedGrants { volumes });
+    }
+    Ok(())
+}
+
+/// Returns the volumes in which an evicted session may have unsaved changes, if that is known.
+pub(crate) fn evicted_grants(
+    read: &dyn Read,
+    id: SessionId,
+) -> Result<Option<BTreeSet<VolumeId>>, StoreError> {
+    Ok(get(read, &keys::evicted_grants(id))?.map(|record| record.volumes))
+}
+
+fn forget_evicted_grants(txn: &mut Txn<'_>, id: SessionId) -> Result<(), StoreError> {
+    if evicted_grants(txn, id)?.is_some() {
+        txn.delete(&keys::evicted_grants(id));
+    }
+    Ok(())
 }
 
 /// Passes a session on to a new process, and releases what that process does not know of.
@@ -133,7 +168,7 @@ pub(super) fn take_over(
     }
     let mut next = Ino(0);
     while next != NO_MORE && !is_breathless(txn) {
-        next = drop_grants(txn, *id, next, kept_grants)?;
+        (_, next) = drop_grants(txn, *id, next, kept_grants)?;
     }
     let is_released = next == NO_MORE && close_ranges(txn, at, *id, false)?;
     if !is_released {
@@ -172,6 +207,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, id: SessionId) -> Result<Outcome, StoreE
     drop_replies(txn, id)?;
     drop_inode_numbers(txn, id)?;
     subtrees::forget(txn, id)?;
+    forget_evicted_grants(txn, id)?;
     txn.delete(&keys::evicted(id));
     Ok(Outcome::Done)
 }
@@ -187,7 +223,8 @@ fn is_breathless(txn: &Txn<'_>) -> bool {
     txn.touched() >= RECORDS_PER_STEP
 }
 
-/// Releases a portion of the session's grants, starting at inode `from`. Returns where to resume.
+/// Releases a portion of the session's grants, starting at inode `from`. Returns their inodes, and
+/// where to resume.
 ///
 /// Sessions end rarely, whereas grants and locks change with every file that is used. So closing
 /// scans the grants and locks of all sessions, which saves a second index key for each of them.
@@ -196,15 +233,13 @@ fn drop_grants(
     id: SessionId,
     from: Ino,
     kept: &[Ino],
-) -> Result<Ino, StoreError> {
+) -> Result<(Vec<Ino>, Ino), StoreError> {
     let found = take(txn, &keys::grants(from), RECORDS_PER_STEP)?;
-    for (ino, _) in
-        found.iter().filter(|(ino, grant)| grant.session == id && kept.binary_search(ino).is_err())
-    {
-        txn.delete(&keys::grant(*ino));
-    }
+    let own = found.iter().filter(|(_, grant)| grant.session == id).map(|(ino, _)| *ino);
+    let dropped = Vec::from_iter(own.filter(|ino| kept.binary_search(ino).is_err()));
+    dropped.iter().for_each(|ino| txn.delete(&keys::grant(*ino)));
     let is_last = found.len() < RECORDS_PER_STEP;
-    Ok(found.last().filter(|_| !is_last).map_or(NO_MORE, |(ino, _)| Ino(ino.0 + 1)))
+    Ok((dropped, found.last().filter(|_| !is_last).map_or(NO_MORE, |(ino, _)| Ino(ino.0 + 1))))
 }
 
 fn drop_inode_numbers(txn: &mut Txn<'_>, id: SessionId) -> Result<(), StoreError> {

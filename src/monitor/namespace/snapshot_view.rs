@@ -4,12 +4,14 @@
 //! come from a snapshot of one volume, and all other records come from the present. For each key,
 //! the view returns the current record if it is old enough, and otherwise one of the kept versions.
 //!
-//! Each volume has its own history. A nested volume appears as an empty directory, and everything
-//! above the volume appears as it is now.
+//! Each volume has its own history. A nested volume has no entries here: a mount lists it through
+//! that volume's snapshot at the same position, if there is one. Everything above the volume
+//! appears as it is now.
 
 use super::keys::{self, Keyed};
 use super::merge::Merged;
 use super::records::{Entry, Inode, Piece, Record, Xattr};
+use super::snapshots::stands;
 use super::txn::{parse, scan};
 use crate::store::{Pair, Pairs, Read, Slice, StoreError, prefix_end};
 use okapifs_protocol::types::{Ino, OpSeq, VolumeId};
@@ -91,12 +93,16 @@ impl Read for Past<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>, StoreError> {
         match family(key) {
             None => self.read.get(key),
-            Some(Family::Inodes(ino)) => Ok(self.inode(ino)?.map(|mut inode| {
-                if inode.volume != self.volume && inode.is_directory() {
+            Some(Family::Inodes(ino)) => {
+                let Some(mut inode) = self.inode(ino)? else { return Ok(None) };
+                if inode.volume != self.volume
+                    && inode.is_directory()
+                    && !stands(self.read, SnapshotId { volume: inode.volume, op: self.at })?
+                {
                     (inode.size, inode.nlink) = (0, 2);
                 }
-                inode.to_bytes()
-            })),
+                Ok(Some(inode.to_bytes()))
+            }
             Some(Family::Names(ino) | Family::Extents(ino)) if !self.is_inside(ino)? => Ok(None),
             Some(_) => self.value(key),
         }

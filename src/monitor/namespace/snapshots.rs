@@ -12,7 +12,7 @@ use super::txn::{Txn, get, last, scan};
 use crate::store::{Read, StoreError};
 use okapifs_protocol::types::{OpSeq, Timestamp, VolumeId};
 use okapifs_protocol::wire::mirrors::TEMPORARY;
-use okapifs_protocol::wire::queries::SnapshotId;
+use okapifs_protocol::wire::queries::{PART, SnapshotId};
 
 impl Snapshot {
     /// Returns true if it belongs to the history.
@@ -27,9 +27,22 @@ impl Snapshot {
 
     /// Returns true if an administrator made it. Its name then begins with a letter.
     pub(super) fn is_named(&self) -> bool {
+        self.is_permanent() && self.part_of().is_none()
+    }
+
+    /// Returns true for a named snapshot and its parts, which never expire or give way.
+    pub(super) fn is_permanent(&self) -> bool {
         !self.is_automatic() && !self.is_temporary()
     }
+
+    /// If it is a [part](PART), returns the volume of its named snapshot.
+    pub(super) fn part_of(&self) -> Option<VolumeId> {
+        self.name.strip_prefix(PART)?.parse().ok().map(VolumeId)
+    }
 }
+
+/// Maximum number of volumes that one command takes snapshots of.
+pub(super) const VOLUMES_MAX: usize = 500;
 
 /// Returns the state just before an action.
 pub(super) fn before(at: At) -> OpSeq {
@@ -106,7 +119,7 @@ pub(super) fn named(
     name: &str,
 ) -> Result<Option<(OpSeq, Snapshot)>, StoreError> {
     let is_it = |found: &Result<(OpSeq, Snapshot), StoreError>| {
-        found.as_ref().map_or(true, |(_, snapshot)| snapshot.name == name)
+        found.as_ref().map_or(true, |(_, it)| it.name == name && it.part_of().is_none())
     };
     standing(read, volume).find(is_it).transpose()
 }

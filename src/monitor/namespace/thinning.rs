@@ -19,12 +19,17 @@ const HOUR: i64 = 3600;
 pub(super) const DAY: i64 = 24 * HOUR;
 
 /// Returns the indices of the snapshots that need not be kept. `made` has their creation times in
-/// seconds, in log order.
-pub(super) fn superfluous(made: &[i64], ages: Aging, days: u32) -> Vec<usize> {
+/// seconds, in log order. `run_s` gives the cluster's running time since the snapshot with an index,
+/// which limits its age.
+pub(super) fn superfluous(
+    made: &[i64],
+    (ages, run_s): (Aging, impl Fn(usize) -> i64),
+    days: u32,
+) -> Vec<usize> {
     let ages = in_order(made, ages);
     let steps = [(60, HOUR), (HOUR, DAY), (DAY, i64::from(days).saturating_mul(DAY))];
     let is_kept = |index: &usize| {
-        let (to, age) = (made[*index], ages[*index]);
+        let (to, age) = (made[*index], ages[*index].min(run_s(*index)));
         // Another leader's clock may date the previous snapshot later. The start of this one's
         // period is then unknown.
         let before = index.checked_sub(1).map(|before| made[before]);
@@ -62,14 +67,20 @@ mod tests {
     use okapifs_protocol::types::Timestamp;
 
     fn superfluous(made: &[i64], now: i64, days: u32) -> Vec<usize> {
-        super::superfluous(made, Aging::settled(now), days)
+        super::superfluous(made, (Aging::settled(now), |_| i64::MAX), days)
     }
 
     #[test]
     fn a_clock_that_has_just_jumped_ahead_costs_no_history() {
         let made = [DAY, 2 * DAY, 2 * DAY + HOUR, 2 * DAY + HOUR + 60];
         let ages = Aging { now: Timestamp { seconds: 90 * DAY, nanos: 0 }, steady_s: 3000 };
-        assert_eq!(super::superfluous(&made, ages, 30), [0; 0]);
+        assert_eq!(super::superfluous(&made, (ages, |_| i64::MAX), 30), [0; 0]);
+    }
+
+    #[test]
+    fn a_clock_that_stays_ahead_costs_no_history() {
+        let expired = |run_s| super::superfluous(&[DAY], (Aging::settled(90 * DAY), |_| run_s), 30);
+        assert_eq!([expired(29 * DAY), expired(31 * DAY)], [vec![], vec![0]]);
     }
 
     #[test]

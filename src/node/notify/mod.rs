@@ -24,7 +24,7 @@ use tokio::sync::watch;
 
 use self::changes::{Changes, Keys, UNKNOWN};
 use super::absence;
-use super::invalid_files::invalid_files;
+use super::invalid_files::{exposed_members, invalid_files};
 use super::mirrors::Troubles;
 use okapifs_agent::Alerts;
 use okapifs_config::node_dir::NodeDir;
@@ -156,7 +156,7 @@ impl Alerts for Notifications {
         let delivery =
             self.failure.lock().as_ref().map(|it| ("delivery".to_owned(), it.why.clone()));
         let others = disk.into_iter().chain(delivery).chain(self.of_mirrors.borrow().clone());
-        invalid_files(node).into_iter().chain(others).collect()
+        invalid_files(node).into_iter().chain(exposed_members(node)).chain(others).collect()
     }
 
     fn test(&self) -> BoxFuture<'_, Result<String, String>> {

@@ -165,6 +165,14 @@ impl Acl {
         self
     }
 
+    /// Gives all rights to the entries that have these, and none to the others.
+    pub(crate) fn all_rights_for(mut self, bits: u16) -> Self {
+        for entry in &mut self.entries {
+            entry.rights = if entry.rights & bits == bits { RIGHTS } else { 0 };
+        }
+        self
+    }
+
     /// Returns true if a mode alone cannot express this ACL.
     pub fn is_extended(&self) -> bool {
         self.entries.iter().any(|entry| matches!(entry.tag, USER | GROUP | MASK))

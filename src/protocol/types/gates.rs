@@ -17,6 +17,9 @@ pub const WRITE: u16 = 0o2;
 /// The permission bit for searching a directory or running a file.
 pub const EXECUTE: u16 = 0o1;
 
+/// The bit in a directory's mode with which only owners may remove a name.
+pub const STICKY: u16 = 0o1000;
+
 /// The permissions of one inode at one time.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Encode, Decode)]
 pub struct Gate {
@@ -35,7 +38,8 @@ pub struct Gates {
     pub above_then: Vec<Gate>,
     /// Directories above it as they are now, or were at a removal.
     pub above_since: Vec<Gate>,
-    /// The inode itself and its successors under the same name, as they are now or were last.
+    /// The inode itself and its successors under the same name, as they are now or were last. For
+    /// a removed inode in the history, also the gate [of its removers](Gate::of_removers).
     pub itself_since: Vec<Gate>,
     /// Its latest owner.
     pub owner: u32,
@@ -61,6 +65,16 @@ impl Gate {
         }
         let acl = Acl::parse(&self.acl).unwrap_or_else(|| Acl::of_mode(self.mode));
         acl.admits(user, self.gid, bits)
+    }
+
+    /// Turns a directory's gate into one that admits the users who may remove any name from it.
+    pub fn of_removers(self) -> Self {
+        if self.mode & STICKY != 0 {
+            return Self { mode: 0o700, acl: Vec::new(), ..self };
+        }
+        let acl = Acl::parse(&self.acl).unwrap_or_else(|| Acl::of_mode(self.mode));
+        let acl = acl.all_rights_for(WRITE | EXECUTE);
+        Self { mode: acl.mode(), acl: acl.to_bytes(), ..self }
     }
 }
 

@@ -25,6 +25,12 @@ pub const CLUSTER_TIME_LEVEL: u32 = 7;
 pub const SECOND_PLACE_LEVEL: u32 = 7;
 /// A mount may replay the parked journal of an earlier mount, and reports what stays parked.
 pub const PARKING_LEVEL: u32 = 7;
+/// A named snapshot can cover the nested volumes.
+pub const NESTED_LEVEL: u32 = 7;
+/// The state records the cluster's running time.
+pub const RUNNING_TIME_LEVEL: u32 = 7;
+/// The state records the volumes in which an evicted session held grants.
+pub const EVICTED_GRANTS_LEVEL: u32 = 7;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -176,6 +176,9 @@ pub enum Request {
         /// The cursor from the previous reply; zeros in the first request.
         from: Cursor,
     },
+    /// Like [`Self::CreateSnapshot`], but the snapshot also covers the volumes below. Answered by
+    /// [`Response::SnapshotCreated`].
+    CreateNestedSnapshot { directory: Ino, name: String },
 }
 
 /// An entry in the list of snapshots.
@@ -489,6 +492,8 @@ pub const MONITORS_FULL: &str = "monitors-full";
 pub const ONE_COPY: &str = "one-copy";
 /// The kind of a key without a reason: sync(2) does not reach a mount on this host.
 pub const NO_SENTINEL: &str = "no-sentinel";
+/// Why a mount refuses the kernel's NFS server, and what helps.
+pub const NFS_LEASES: &str = "with file leases, the clients of NFS version 4 could read stale data for good: set the sysctl fs.leases-enable=0 there, and restart the NFS server";
 /// The words by which the simulator finds the reason about parked changes.
 pub const PARKED: &str = "with parked changes that the cluster lacks";
 

@@ -226,6 +226,8 @@ pub struct MountTroubles {
     pub parked_in: String,
     /// True if sync(2) does not reach the mount.
     pub lacks_sentinel: bool,
+    /// True if the mount has recently refused the kernel's NFS server.
+    pub refuses_nfs: bool,
 }
 
 /// A mount's new process continues the session of the process that it has replaced. The session

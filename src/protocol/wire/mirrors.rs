@@ -21,6 +21,9 @@ pub const OF_ANOTHER_MACHINE: &str = "another machine has recorded this mirror";
 /// but may not have saved its writes.
 pub const STALLED: &str = " (its writes are waiting)";
 
+/// A failed run is repeated after this many seconds, unless its period is shorter.
+pub const RETRY_DELAY_S: u64 = 300;
+
 /// The maximum length of each string in a [`Mirror`], in bytes.
 pub const TEXT_BYTES_MAX: usize = 1024;
 
@@ -64,10 +67,28 @@ pub struct Mirror {
 }
 
 impl Mirror {
-    /// Returns true if it has a schedule, and no complete copy from the last two periods.
+    /// Returns true if it has a schedule, and no complete copy from the last two periods. After a
+    /// failed run it is overdue sooner: when the repetition is due, or at once if it runs daily.
     pub fn is_overdue(&self, now: i64) -> bool {
         let age_s = now.saturating_sub(self.copied.unwrap_or(self.created)).max(0);
-        self.every_s > 0 && age_s.cast_unsigned() > self.every_s.saturating_mul(2)
+        let patience_s = match self.trouble {
+            None => self.every_s.saturating_mul(2),
+            Some(_) if self.every_s >= 24 * 3600 => 0,
+            Some(_) => self.every_s + self.every_s.min(RETRY_DELAY_S),
+        };
+        self.every_s > 0 && age_s.cast_unsigned() > patience_s
+    }
+
+    /// Says what to do about a schedule that no machine follows.
+    pub fn how_to_continue(&self) -> String {
+        let Self { id, source, destination, every_s, .. } = self;
+        let units = [(24 * 3600, 'd'), (3600, 'h'), (60, 'm')];
+        let (seconds, unit) =
+            units.into_iter().find(|(it, _)| every_s.is_multiple_of(*it)).unwrap_or((1, 's'));
+        format!(
+            "schedule it again with `okapifs mirror {source} {destination} --every {}{unit}`, or give it up with `okapifs mirror --forget {id:08x}`",
+            every_s / seconds
+        )
     }
 
     pub fn is_at(&self, host: &str, destination: &str) -> bool {

@@ -19,6 +19,14 @@ use crate::types::{
 /// open. The query keeps the snapshot from being dropped.
 pub const OPEN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Begins the name of a *part*: the share of a nested volume in a named snapshot of a volume above
+/// it. The ID of that volume follows. A part is at the same position in the log as its snapshot.
+pub const PART: char = '/';
+
+/// Reading this attribute of a file, followed by `DIRECTORY.SNAPSHOT`, gives the file's path in that
+/// snapshot. The path begins in the directory, which is given by its inode number.
+pub const EARLIER_PATH_ATTRIBUTE: &str = "user.okapifs.was.";
+
 /// A request to read metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Query {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, ErrorKind, Seek};
+use std::io::{self, ErrorKind, Read, Seek};
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -79,12 +79,27 @@ pub fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
     }
 }
 
-/// Durably replaces the content of `to`, which must be newly opened, with the content of `from`.
-/// The inode stays the same.
-pub fn overwrite(mut from: &File, mut to: &File) -> io::Result<()> {
-    from.rewind()?;
-    to.set_len(0)?;
-    io::copy(&mut from, &mut to)?;
+/// Durably replaces the content of `to` with the content of `from`. The inode stays the same.
+///
+/// The part beyond the old end comes first, because it may not fit, and can be taken back. On a
+/// mount, the rest then replaces the old content as a clone, which needs no space.
+pub fn overwrite(from: &File, to: &File) -> io::Result<()> {
+    let (old, new) = (to.metadata()?, from.metadata()?.len());
+    let copy = |range: Range<u64>| {
+        let (mut from, mut to) = (from, to);
+        for file in [&mut from, &mut to] {
+            file.seek(io::SeekFrom::Start(range.start))?;
+        }
+        io::copy(&mut from.take(range.end - range.start), &mut to)?;
+        to.sync_all()
+    };
+    // A clone begins at a block's boundary.
+    let boundary = old.len().next_multiple_of(4096).min(new);
+    if let Err(error) = to.set_len(new.max(old.len())).and_then(|()| copy(boundary..new)) {
+        return to.set_len(old.len()).and(Err(error));
+    }
+    copy(0..boundary)?;
+    to.set_len(new)?;
     to.sync_all()
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use rustix::io::Errno;
 
-use crate::restore::{self, Place};
+use crate::restore::Place;
 use okapifs_protocol::types::VolumeId;
 use okapifs_runtime::system::beneath::{Dir, PathError, if_there};
 use okapifs_runtime::system::mount_sync::sync_mount;
@@ -16,8 +16,8 @@ pub struct Showing {
     path: PathBuf,
     /// The nearest directory that exists: the path itself, or one above it.
     pub nearest: PathBuf,
-    /// Innermost first. An outer volume's snapshots show the path from before the inner volume was
-    /// created.
+    /// Innermost first. An outer volume's snapshots show the path if they cover the inner volume,
+    /// or are older than it.
     pub volumes: Vec<VolumeId>,
 }
 
@@ -31,10 +31,6 @@ impl Showing {
             nearest.get_or_insert_with(|| above.to_owned());
             if !volumes.contains(&volume) {
                 volumes.push(volume);
-            }
-            // An outer volume's snapshots show the root of an inner volume as an empty directory.
-            if above == path && dir.number("", "user.okapifs.ino")? == Some(volume.0) {
-                break;
             }
         }
         let nearest = nearest.with_context(|| {
@@ -54,11 +50,7 @@ impl Showing {
             let dir = Dir::open(path)?;
             if volume_of(&dir)? == Some(volume) { Ok(dir) } else { Err(dir.error("")(Errno::XDEV)) }
         };
-        match Place::in_snapshot(&self.path, name, &open) {
-            Ok(_) => Ok(true),
-            Err(restore::Error::NotInSnapshot { .. }) => Ok(false),
-            Err(error) => Err(error.into()),
-        }
+        Ok(Place::in_snapshot(&self.path, name, &open)?.is_some())
     }
 }
 

@@ -48,7 +48,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use rustix::io::Errno;
 
-use self::destination::{Destination, InUse, Neighbours};
+use self::destination::{Destination, HOME, InUse, Neighbours};
 use self::doubts::{Check, Doubts, Rename};
 use self::ledger::Ledger;
 use self::reconcile::Reconciler;
@@ -168,9 +168,9 @@ fn keep_private(job: &Job<'_>, destination: &Destination<'_>) -> anyhow::Result<
     };
     let mode = job.source.metadata()?.mode() & 0o7777;
     if mode & 0o011 != 0 && !is_reachable(&job.source)? && is_reachable(&job.destination)? {
-        destination.keep_top_private()?;
+        destination.keep_top_private(mode)?;
         print::note(format_args!(
-            "{} gets mode 700 instead of {mode:o}, because the source is in a private directory",
+            "{} gets mode 700 instead of {mode:o}, because the source is in a private directory; {HOME}/mode has the original mode",
             quoted(&job.destination)
         ));
     }

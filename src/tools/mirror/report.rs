@@ -64,7 +64,7 @@ pub struct Report {
     /// The number of paths with each loss, and the first few.
     losses: BTreeMap<Loss, (u64, Vec<String>)>,
     pub(super) has_skipped_home: bool,
-    /// Whether the snapshot was taken without the unsaved writes of a connected mount.
+    /// Whether the snapshot was taken without the unsaved writes of a mount.
     pub lacks_writes: bool,
 }
 

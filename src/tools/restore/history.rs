@@ -26,8 +26,8 @@ pub enum History {
 
 impl History {
     pub(super) fn at(path: &Path, open: Open<'_>) -> Result<Self, PathError> {
-        let places = Place::all(path, open)?;
-        let Some(Place { dir, .. }) = places.first() else { return Ok(Self::Unknown) };
+        let places = Place::by_volume(path, open)?.into_iter().next().unwrap_or_default();
+        let Some(nearest @ Place { dir, .. }) = places.last() else { return Ok(Self::Unknown) };
         let id = match if_shown(dir.number("", VOLUME))? {
             Some(Some(id)) => id,
             Some(None) => return Ok(Self::NotMounted),
@@ -39,7 +39,7 @@ impl History {
         };
         Ok(match dir.number("", "user.okapifs.history") {
             Ok(Some(0)) => Self::Off { volume: places.iter().find(is_top).map(path_of) },
-            Ok(Some(_)) => Self::On { dir: path_of(&places[0]) },
+            Ok(Some(_)) => Self::On { dir: path_of(nearest) },
             Ok(None) | Err(_) => Self::Unknown,
         })
     }

@@ -1,34 +1,29 @@
 //! Prepares and runs the restore of one path: finds the snapshots, plans, and reports.
 
+use std::iter::repeat;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use rustix::fs::OFlags;
 
 use super::apply::apply;
 use super::compare::{Difference, Side, difference};
 use super::history::History;
+use super::lineage::{in_snapshot, sightings};
 use super::moment::{Moment, Pick};
-use super::place::{Open, Place, way_to};
+use super::place::{Open, Place};
 use super::plan::{Mode, Plan};
+use super::removal::{Removal, leave_out_moved};
 use super::replace::{replace, sync};
 use super::report::{Kind, Report, Tally};
 use super::snapshots::{Snapshot, VOLUME, if_shown};
 use super::stat::Stat;
 use super::tree::{Source, Tree};
-use super::versions::{before_last_burst, versions};
+use super::versions::{Version, before_last_burst, of_sightings};
 use super::{Error, Watcher};
 use okapifs_runtime::system::beneath::{Dir, if_there};
 use okapifs_runtime::system::mount_sync::sync_mount;
-
-/// `rm -r` may have been half done when a snapshot was made. So a removed directory is completed
-/// from earlier snapshots, until going back by this period finds no more files.
-const REMOVED_WITHIN: Duration = Duration::from_secs(60);
-
-/// The maximum number of snapshots held open. It is more than the history keeps for the last day,
-/// and less than the limit on open files.
-const HELD_MAX: usize = 200;
 
 const WITHOUT_OWNER: &str =
     "its owner or other attributes could not be restored; ask its owner or root to roll it back";
@@ -48,7 +43,7 @@ impl<'a> When<'a> {
     /// versions than theirs.
     pub fn typed(text: &'a str, at: SystemTime, path: &Path, open: Open<'_>) -> Self {
         match Place::in_snapshot(path, text, open) {
-            Ok((_, snapshot)) if snapshot.is_automatic() => Self::Snapshot(text),
+            Ok(Some((_, snapshot))) if snapshot.is_automatic() => Self::Snapshot(text),
             _ => Self::At(at),
         }
     }
@@ -57,8 +52,7 @@ impl<'a> When<'a> {
 /// Where the wanted version comes from.
 enum Origin {
     Snapshot(Snapshot),
-    /// The snapshots that show a removed directory, the oldest first.
-    Removed(Vec<Snapshot>),
+    Removed(Removal),
     Moment(Moment, Pick),
 }
 
@@ -80,7 +74,10 @@ struct TreeJob {
     /// The nearest existing directory, from which `top` and all other paths start.
     base: Arc<Source>,
     top: PathBuf,
-    volume: Option<u64>,
+    /// The place of `base`, and the snapshot that the tree comes from if that is a single one.
+    origin: (Place, Option<Snapshot>),
+    /// The number of paths that a removed directory had lost to other directories.
+    moved: usize,
     wanted: Tree,
     plan: Plan,
 }
@@ -105,7 +102,23 @@ impl Job {
         };
         let shown_by = origin.snapshot();
         let was = place.stat(shown_by)?.ok_or_else(|| Error::no_snapshot(path, open))?;
+        // A copy elsewhere would lack the volume's encryption and its other settings.
+        let own = if_shown(place.dir.number("", VOLUME))?.flatten();
+        if let Some(then) = place.volume(shown_by)?
+            && [own, place.volume(None)?].iter().all(|it| it.is_some_and(|it| it != then))
+        {
+            return Err(Error::VolumeGone(path.to_owned()));
+        }
+        let file = |kind: Kind, snapshot: &Snapshot| {
+            let work = Work::File(place.clone(), snapshot.clone());
+            Ok(Self { path: path.to_owned(), kind, made: (snapshot.made, snapshot.made), work })
+        };
         let kind = match place.stat(None)? {
+            is if place.earlier != place.below
+                && let Some(snapshot) = shown_by =>
+            {
+                return file(is.map_or(Kind::UndeleteFile, |_| Kind::ReplaceFile), snapshot);
+            }
             _ if mode == Mode::Rollback => Kind::Rollback,
             None if was.is_dir() => Kind::UndeleteDirectory,
             None => Kind::UndeleteFile,
@@ -115,12 +128,11 @@ impl Job {
             Some(is) if is.is_dir() => Kind::Complete,
             Some(is) => {
                 let unchanged = || Error::UnchangedSince(path.to_owned());
-                let snapshot = shown_by.ok_or_else(unchanged)?.clone();
-                if matches!(when, When::At(_)) && is_same(&place, (&snapshot, &was), &is)? {
+                let snapshot = shown_by.ok_or_else(unchanged)?;
+                if matches!(when, When::At(_)) && is_same(&place, (snapshot, &was), &is)? {
                     return Err(unchanged());
                 }
-                let (made, work) = ((snapshot.made, snapshot.made), Work::File(place, snapshot));
-                return Ok(Self { path: path.to_owned(), kind: Kind::ReplaceFile, made, work });
+                return file(Kind::ReplaceFile, snapshot);
             }
         };
         let at = match &origin {
@@ -196,7 +208,7 @@ impl Job {
 }
 
 fn is_same(place: &Place, (snapshot, was): (&Snapshot, &Stat), is: &Stat) -> Result<bool, Error> {
-    let (dir, old) = (&place.dir, snapshot.way_to(&place.below));
+    let (dir, old) = (&place.dir, place.way(Some(snapshot)));
     let sides = (Side { dir, path: &old, stat: was }, Side { dir, path: &place.below, stat: is });
     Ok(difference(sides.0, sides.1)? == Difference::None)
 }
@@ -206,7 +218,7 @@ impl Origin {
     fn snapshot(&self) -> Option<&Snapshot> {
         match self {
             Self::Snapshot(snapshot) => Some(snapshot),
-            Self::Removed(snapshots) => snapshots.last(),
+            Self::Removed(removal) => removal.snapshots.last(),
             Self::Moment(moment, Pick::Earlier | Pick::Both) => moment.earlier.as_ref(),
             Self::Moment(moment, Pick::Later | Pick::Lost) => moment.later.as_ref(),
         }
@@ -218,40 +230,47 @@ fn find(path: &Path, when: When<'_>, open: Open<'_>) -> Result<(Place, Origin), 
         When::Before => find_before(path, open),
         When::At(at) => find_at(path, at, open),
         When::Snapshot(name) => {
-            let (place, snapshot) = Place::in_snapshot(path, name, open)?;
+            let (place, snapshot) = in_snapshot(path, name, open)?;
             Ok((place, Origin::Snapshot(snapshot)))
         }
     }
 }
 
 fn find_before(path: &Path, open: Open<'_>) -> Result<(Place, Origin), Error> {
-    let (place, versions) = versions(path, open)?;
-    let snapshots: Vec<Snapshot> = versions.iter().filter_map(|it| it.snapshot.clone()).collect();
-    let latest = versions.last().ok_or_else(|| Error::no_snapshot(path, open))?;
-    let origin = match &latest.snapshot {
-        Some(_) if latest.is_directory() => Origin::Removed(snapshots),
-        Some(snapshot) => Origin::Snapshot(snapshot.clone()),
-        None if snapshots.is_empty() => {
-            return Err(Error::Unchanged {
-                path: path.to_owned(),
-                history: History::at(path, open)?,
-            });
+    let all = sightings(path, open)?;
+    match Removal::of(&all) {
+        Some(removal) if removal.is_move()? => return Err(Error::Moved(path.to_owned())),
+        Some(removal) => return Ok((removal.place.clone(), Origin::Removed(removal))),
+        None => {}
+    }
+    let versions = of_sightings(all)?;
+    let version = match versions.last().ok_or_else(|| Error::no_snapshot(path, open))? {
+        latest if latest.snapshot.is_some() => Some(latest),
+        _ if versions.len() == 1 => {
+            let history = History::at(path, open)?;
+            return Err(Error::Unchanged { path: path.to_owned(), history });
         }
-        None if latest.is_directory() => return Err(Error::DirectoryExists(path.to_owned())),
-        None => {
-            let snapshot = before_last_burst(&place, &versions)?.cloned();
-            Origin::Snapshot(snapshot.ok_or_else(|| Error::OnlyPartial(path.to_owned()))?)
-        }
+        latest if latest.is_directory() => return Err(Error::DirectoryExists(path.to_owned())),
+        _ => before_last_burst(&versions)?,
     };
-    Ok((place, origin))
+    version.and_then(origin_of).ok_or_else(|| Error::OnlyPartial(path.to_owned()))
+}
+
+fn origin_of(version: &Version) -> Option<(Place, Origin)> {
+    Some((version.place.clone(), Origin::Snapshot(version.snapshot.clone()?)))
 }
 
 /// Finds the file or directory that was at `path` at that time. If there is none, follows a
 /// directory that has been renamed since.
 fn find_at(path: &Path, at: SystemTime, open: Open<'_>) -> Result<(Place, Origin), Error> {
     let mut lost = None;
-    for place in Place::all(path, open)?.into_iter().rev() {
-        let moment = Moment::new(&place, at)?;
+    let volumes = Place::by_volume(path, open)?.into_iter().enumerate();
+    for (is_nested, place) in volumes.flat_map(|(at, all)| repeat(at > 0).zip(all)) {
+        let moment = Moment::new(&place, at, is_nested)?;
+        // Without snapshots, an enclosing volume knows no more than the inner one.
+        if is_nested && moment.earlier.is_none() && moment.later.is_none() {
+            continue;
+        }
         // A directory that the caller may not list shows no snapshots.
         if moment.earlier.is_none()
             && moment.later.is_none()
@@ -273,7 +292,8 @@ fn find_at(path: &Path, at: SystemTime, open: Open<'_>) -> Result<(Place, Origin
 }
 
 /// Like [`find_at`], but if the files were already missing at that time, and nothing later is known
-/// of them, it falls back on the last snapshot before. So `--at now` undeletes.
+/// of them, it falls back on their last state before. So `--at now` undeletes. It also follows a
+/// file that had another name then.
 fn find_missing(path: &Path, at: SystemTime, open: Open<'_>) -> Result<(Place, Origin), Error> {
     match find_at(path, at, open) {
         Ok((place, Origin::Moment(Moment { earlier: Some(earlier), later: None, .. }, _)))
@@ -282,10 +302,18 @@ fn find_missing(path: &Path, at: SystemTime, open: Open<'_>) -> Result<(Place, O
             Ok((place, Origin::Snapshot(earlier)))
         }
         Err(error @ Error::NotAtTime(_)) => {
-            let (place, versions) = versions(path, open)?;
-            let mut snapshots = versions.into_iter().filter_map(|version| version.snapshot);
-            let last = snapshots.rfind(|snapshot| snapshot.made <= at).ok_or(error)?;
-            Ok((place, Origin::Snapshot(last)))
+            let mut all = sightings(path, open)?;
+            let versions = of_sightings(all.clone())?;
+            all.retain(|it| it.snapshot.as_ref().is_some_and(|snapshot| snapshot.made <= at));
+            match Removal::of(&all) {
+                Some(removal) if !removal.is_move()? => {
+                    Ok((removal.place.clone(), Origin::Removed(removal)))
+                }
+                _ => {
+                    let mut old = versions.iter().filter(|it| it.snapshot.is_some());
+                    old.rfind(|it| it.since <= at).and_then(origin_of).ok_or(error)
+                }
+            }
         }
         found => found,
     }
@@ -309,19 +337,16 @@ impl TreeJob {
             }
         }
         let top = place.below.strip_prefix(base.0).expect("it is an ancestor").to_owned();
-        let volume = place.dir.number(way_to(origin.snapshot(), Path::new("")), VOLUME)?;
-        let read = |snapshot: Option<&Snapshot>| {
-            let Some(dir) = if_there(place.dir.dir(way_to(snapshot, base.0)))? else {
-                return Ok(Tree::default());
-            };
-            // An open directory keeps its snapshot from being thinned out.
-            let dir = if_shown(dir.opened())?.unwrap_or(dir);
-            let source = Arc::new(Source { dir, made: snapshot.map(|snapshot| snapshot.made) });
-            Tree::read(&source, &top, volume, watcher)
-        };
+        let read = |at: Option<&Snapshot>| Source::read((&place.dir, at, base.0), &top, watcher);
+        let mut moved = 0;
         let wanted = match origin {
             Origin::Snapshot(_) | Origin::Moment(_, Pick::Earlier) => read(origin.snapshot())?,
-            Origin::Removed(snapshots) => read_removed(place, snapshots, read)?,
+            Origin::Removed(removal) => {
+                let mut tree = removal.read(&top, |snapshot| read(Some(snapshot)))?;
+                let is_inside = |path: &Path| path.starts_with(&top) && path != top;
+                moved = leave_out_moved(&mut tree, is_inside, watcher)?;
+                tree
+            }
             Origin::Moment(moment, pick) => match read(moment.later.as_ref())? {
                 later if !later.has_changed_after(&top, moment.at) => later,
                 later => {
@@ -340,21 +365,23 @@ impl TreeJob {
         if !wanted.nodes.contains_key(&top) {
             return Err(Error::SnapshotGone(place.dir.path_of(&place.below)));
         }
-        let base = Arc::new(Source { dir: base.1, made: None });
-        let present = Tree::read(&base, &top, volume, watcher)?;
+        let single = origin.snapshot().filter(|_| matches!(origin, Origin::Snapshot(_))).cloned();
+        let origin = (Place::new(Arc::clone(&place.dir), base.0.to_owned()), single);
+        let base = Arc::new(Source { dir: base.1, snapshot: None });
+        let present = Tree::read(&base, &top, watcher)?;
         let plan = Plan::new((&wanted, &present), &top, mode, watcher)?;
-        Ok(Self { base, top, volume, wanted, plan })
+        Ok(Self { base, top, origin, moved, wanted, plan })
     }
 
     /// Returns when the oldest and the latest snapshot of the wanted tree were made.
     fn made(&self) -> Option<(SystemTime, SystemTime)> {
         let nodes = self.wanted.nodes.iter().filter(|(path, _)| path.starts_with(&self.top));
-        let made = nodes.filter_map(|(_, node)| node.source.made);
+        let made = nodes.filter_map(|(_, node)| Some(node.source.snapshot.as_ref()?.made));
         made.clone().min().zip(made.max())
     }
 
-    /// Plans the volumes inside this tree. Each has snapshots of its own: one with the wanted name
-    /// is used if it exists, and otherwise the same time.
+    /// Plans the volumes inside this tree. If its snapshot does not cover one, that volume's own
+    /// snapshot with the wanted name is used, or else the same time.
     fn plan_volumes(
         &mut self,
         (when, at): (When<'_>, SystemTime),
@@ -365,7 +392,11 @@ impl TreeJob {
         let mut jobs = Vec::new();
         for volume in std::mem::take(&mut self.plan.volumes) {
             let path = self.base.dir.path_of(&volume);
+            let (place, snapshot) = (self.origin.0.join(&volume), self.origin.1.clone());
             let found = match when {
+                _ if let Some(snapshot) = snapshot.filter(|it| !place.is_left_out(it)) => {
+                    Ok((place, Origin::Snapshot(snapshot)))
+                }
                 When::Snapshot(_) => find(&path, when, open).or_else(|_| find_at(&path, at, open)),
                 _ => find_at(&path, at, open),
             };
@@ -382,7 +413,8 @@ impl TreeJob {
     fn foreseen(&self) -> Tally {
         let failures =
             self.plan.failures.iter().map(|(path, why)| (self.base.dir.path_of(path), why.clone()));
-        Tally { changed: self.plan.changed, failures: failures.collect(), ..Tally::default() }
+        let (changed, moved) = (self.plan.changed, self.moved);
+        Tally { changed, moved, failures: failures.collect(), ..Tally::default() }
     }
 
     fn run(mut self, watcher: Watcher<'_>) -> Result<Tally, Error> {
@@ -399,7 +431,7 @@ impl TreeJob {
                 break;
             }
             opened.extend(closed);
-            let present = Tree::read(&self.base, &self.top, self.volume, watcher)?;
+            let present = Tree::read(&self.base, &self.top, watcher)?;
             self.plan = Plan::new((&self.wanted, &present), &self.top, Mode::Rollback, watcher)?;
             let why = "it is a volume inside a directory that was closed; run the command again";
             let unplanned =
@@ -411,33 +443,4 @@ impl TreeJob {
         }
         Ok(tally)
     }
-}
-
-/// Reads the latest version of a removed directory, completed from the versions before it.
-fn read_removed(
-    place: &Place,
-    snapshots: &[Snapshot],
-    read: impl Fn(Option<&Snapshot>) -> Result<Tree, Error>,
-) -> Result<Tree, Error> {
-    // Hold the snapshots open, because the one with all the files could expire while the later ones
-    // are read.
-    let young = snapshots.iter().rev().filter(|snapshot| snapshot.is_automatic()).take(HELD_MAX);
-    let open =
-        |snapshot: &Snapshot| place.dir.file(snapshot.way_to(&place.below), OFlags::DIRECTORY);
-    let _held: Vec<_> = young.map(|snapshot| if_shown(open(snapshot))).collect::<Result<_, _>>()?;
-    let (mut whole, mut most, mut oldest) = (Tree::default(), 0, None);
-    for snapshot in snapshots.iter().rev() {
-        // An earlier snapshot with a later date comes from a wrong clock, so its age is unknown.
-        let is_recent = |oldest| (snapshot.made..=snapshot.made + REMOVED_WITHIN).contains(&oldest);
-        if !oldest.is_none_or(is_recent) {
-            break;
-        }
-        let tree = read(Some(snapshot))?;
-        let names = tree.nodes.len() + tree.gaps.len();
-        if names > most {
-            (most, oldest) = (names, Some(snapshot.made));
-            whole.complete_from(tree);
-        }
-    }
-    Ok(whole)
 }

@@ -1,7 +1,7 @@
 //! Lists and restores old versions of files.
 //!
-//! Everything is read through `.snapshot`, with the permissions of the caller. Versions are
-//! followed by path, because programs save by renaming.
+//! Everything is read through `.snapshot`, with the permissions of the caller. [`lineage`] follows
+//! a path through the snapshots, and [`removal`] finds the last state of a removed directory.
 //!
 //! A restore first finds out what is wanted ([`versions`] for "the version before", [`moment`] for
 //! a time), reads that and the present as [`tree`]s, and compares them in a [`plan`]. Nothing
@@ -12,9 +12,11 @@ mod compare;
 mod copy;
 mod history;
 mod job;
+mod lineage;
 mod moment;
 mod place;
 mod plan;
+mod removal;
 mod replace;
 mod report;
 mod retention;
@@ -26,11 +28,13 @@ mod versions;
 
 pub use compare::is_changed;
 pub use job::{Job, When};
-pub use place::Place;
+pub use lineage::{in_snapshot, removed_from};
+pub(crate) use place::Place;
 pub use plan::Mode;
+pub use removal::LastState;
 pub use report::{Report, printable};
 pub use retention::retention;
-pub use snapshots::{Snapshot, if_shown, removed_from};
+pub use snapshots::{Snapshot, if_shown};
 pub use undo::Undo;
 pub use versions::{Version, versions};
 
@@ -45,6 +49,8 @@ use okapifs_runtime::system::beneath::PathError;
 
 /// How often a wait checks whether it has been interrupted.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+const VOLUME_GONE: &str = "its volume was deleted with its history, or has been moved; if `okapifs volume list` shows the volume, restore it there";
 
 /// Why a path has no history, or cannot be restored at all.
 #[derive(Debug, thiserror::Error)]
@@ -82,6 +88,12 @@ pub enum Error {
         printable(path)
     )]
     NoUndo { path: PathBuf, why: String },
+    #[error("{} is gone: {VOLUME_GONE}", printable(.0))]
+    VolumeGone(PathBuf),
+    #[error(
+        "{} was not deleted, but renamed or moved: move it back, or add --at to get a copy from before that", printable(.0)
+    )]
+    Moved(PathBuf),
     #[error("the restore was interrupted: run the command again to finish it")]
     Interrupted,
 }

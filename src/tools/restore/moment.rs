@@ -44,8 +44,10 @@ pub(super) enum Pick {
 }
 
 impl Moment {
-    pub(super) fn new(place: &Place, at: SystemTime) -> Result<Self, PathError> {
+    /// `is_nested` means that the place leads into another volume, which few snapshots cover.
+    pub(super) fn new(place: &Place, at: SystemTime, is_nested: bool) -> Result<Self, PathError> {
         let mut before = snapshots_of(&place.dir)?;
+        before.retain(|snapshot| !is_nested || !place.is_left_out(snapshot));
         let last = before.iter().rposition(|snapshot| snapshot.made <= at);
         let after = before.split_off(last.map_or(0, |last| last + 1));
         Ok(Self { at, earlier: before.pop(), later: after.into_iter().next() })

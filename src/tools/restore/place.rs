@@ -1,11 +1,15 @@
-//! Finds the directory through whose snapshots the past of a path can be seen.
+//! Finds the directories through whose snapshots the past of a path can be seen.
 //!
 //! A directory's own snapshots follow it when it is renamed, while the snapshots of a directory
-//! above it follow the path. A path may be visible only through one of them.
+//! above it follow the path. A path may be visible only through one of them. The snapshots of an
+//! enclosing volume show it from before its own volume was created, or as a part of a named one.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use super::Error;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+
 use super::snapshots::{Snapshot, VOLUME, if_shown};
 use super::stat::Stat;
 use okapifs_runtime::system::beneath::{Dir, PathError, if_there};
@@ -14,53 +18,90 @@ use okapifs_runtime::system::beneath::{Dir, PathError, if_there};
 pub(crate) type Open<'a> = &'a dyn Fn(&Path) -> Result<Dir, PathError>;
 
 /// A path, split into an existing directory and the rest.
+#[derive(Clone, Debug)]
 pub struct Place {
-    pub dir: Dir,
-    pub below: PathBuf,
+    pub dir: Arc<Dir>,
+    pub(super) below: PathBuf,
+    /// The rest of the path in snapshots. It differs from `below` for a file that was renamed since.
+    pub(super) earlier: PathBuf,
 }
 
 impl Place {
-    /// Finds a path in the snapshot of that name.
-    pub fn in_snapshot(path: &Path, name: &str, open: Open<'_>) -> Result<(Self, Snapshot), Error> {
-        for place in Self::all(path, open)?.into_iter().rev() {
+    pub(super) fn new(dir: Arc<Dir>, below: PathBuf) -> Self {
+        Self { dir, earlier: below.clone(), below }
+    }
+
+    /// Finds exactly this path in the snapshot of that name.
+    pub(crate) fn in_snapshot(
+        path: &Path,
+        name: &str,
+        open: Open<'_>,
+    ) -> Result<Option<(Self, Snapshot)>, PathError> {
+        for place in Self::by_volume(path, open)?.into_iter().flatten() {
             if let Some(snapshot) = Snapshot::named(&place.dir, name)?
                 && if_shown(place.stat(Some(&snapshot)))?.flatten().is_some()
             {
-                return Ok((place, snapshot));
+                return Ok(Some((place, snapshot)));
             }
         }
-        Err(Error::NotInSnapshot { path: path.to_owned(), name: name.to_owned() })
+        Ok(None)
     }
 
-    /// Returns a place for the path itself and for each existing directory above it, up to the top
-    /// of its volume or mount. The nearest comes first.
-    pub(super) fn all(path: &Path, open: Open<'_>) -> Result<Vec<Self>, PathError> {
-        let (mut places, mut volume): (Vec<Self>, _) = (Vec::new(), None);
+    /// Returns a place for the path itself and for each existing directory above it on its mount.
+    /// The innermost volume comes first, and within a volume the outermost directory.
+    pub(super) fn by_volume(path: &Path, open: Open<'_>) -> Result<Vec<Vec<Self>>, PathError> {
+        let (mut volumes, mut volume): (Vec<Vec<Self>>, _) = (Vec::new(), None);
         for above in path.ancestors() {
             let below = path.strip_prefix(above).expect("it is an ancestor").to_owned();
             // A symbolic link to a directory has a past of its own.
             let dir = if_there(open(above))?.filter(|_| above != path || !path.is_symlink());
             let Some(dir) = dir else { continue };
             let child = below.iter().next().unwrap_or_default();
-            if !places.is_empty() && if_shown(dir.dir(child))?.is_none() {
+            if !volumes.is_empty() && if_shown(dir.dir(child))?.is_none() {
                 break;
             }
             let own = if_shown(dir.number("", VOLUME))?;
-            if own.is_some_and(|own| *volume.get_or_insert(own) != own) {
-                break;
+            let is_outer = own.is_some_and(|own| volume.replace(own).is_some_and(|it| it != own));
+            let place = Self::new(Arc::new(dir), below);
+            match volumes.last_mut() {
+                Some(places) if !is_outer => places.insert(0, place),
+                _ => volumes.push(vec![place]),
             }
-            places.push(Self { dir, below });
         }
-        Ok(places)
+        Ok(volumes)
+    }
+
+    /// Returns the place of a path below this one.
+    pub(super) fn join(&self, path: impl AsRef<Path>) -> Self {
+        Self::new(Arc::clone(&self.dir), self.below.join(path))
     }
 
     /// Returns the path from the directory to the file in a snapshot, or in the present.
-    pub(super) fn way(&self, at: Option<&Snapshot>) -> PathBuf {
-        way_to(at, &self.below)
+    pub fn way(&self, at: Option<&Snapshot>) -> PathBuf {
+        at.map_or_else(|| self.below.clone(), |snapshot| snapshot.way_to(&self.earlier))
     }
 
+    /// Returns `None` if there is no such file, or if the snapshot [lacks](Self::is_left_out) it.
     pub(super) fn stat(&self, at: Option<&Snapshot>) -> Result<Option<Stat>, PathError> {
-        Ok(if_there(self.dir.metadata(self.way(at)))?.map(Stat::from))
+        let stat = if_there(self.dir.metadata(self.way(at)))?.map(Stat::from);
+        let looks_empty = stat.is_some_and(|it| it.is_dir() && it.size == 0);
+        Ok(stat.filter(|_| !at.is_some_and(|it| looks_empty && self.is_left_out(it))))
+    }
+
+    /// Returns true if the path was in a nested volume that the snapshot does not cover.
+    pub(super) fn is_left_out(&self, snapshot: &Snapshot) -> bool {
+        let opened = self.dir.file(self.way(Some(snapshot)), OFlags::DIRECTORY);
+        opened.is_err_and(|error| error.is(Errno::XDEV))
+    }
+
+    /// Returns the volume of the path, or of the nearest directory above it, if the caller may know.
+    pub(super) fn volume(&self, at: Option<&Snapshot>) -> Result<Option<u64>, PathError> {
+        for path in self.way(at).ancestors() {
+            if let Some(dir) = if_shown(self.dir.dir(path))? {
+                return Ok(if_shown(dir.number("", VOLUME))?.flatten());
+            }
+        }
+        Ok(None)
     }
 }
 

@@ -17,7 +17,7 @@ use super::{Error, Progress, Watcher};
 use okapifs_runtime::system::side_by_side::each_side_by_side;
 
 const LOST: &str = "it changed after that time, and no snapshot shows it as it was then; try another time from `okapifs history`";
-const VOLUME_GONE: &str = "it was a volume, which has been moved or removed since; if `okapifs volume list` shows it, restore it there";
+
 const VOLUME_NEW: &str =
     "it is a volume that was not here then, so it is left alone; move or remove it yourself";
 
@@ -109,7 +109,7 @@ fn differences<'a>(
 ) -> Result<HashMap<&'a Path, Difference>, Error> {
     let pairs = wanted.nodes.iter().filter_map(|(path, was)| {
         let is = present.nodes.get(path).filter(|is| !is.stat.is_untouched(&was.stat))?;
-        (was.source.made.is_some() && path.starts_with(top)).then_some((path, was, is))
+        (was.source.snapshot.is_some() && path.starts_with(top)).then_some((path, was, is))
     });
     let pairs: Vec<_> = pairs.collect();
     let (found, done, all) = (Mutex::new(HashMap::new()), AtomicUsize::new(0), pairs.len());
@@ -193,12 +193,7 @@ impl<'a> Planner<'a> {
             (Some(_), _) if was.volume == is_volume && path != self.top => {
                 self.plan.volumes.push(path.to_owned());
             }
-            (Some(_), _) => {
-                self.fail(path, VOLUME_GONE);
-                if is.is_none() {
-                    self.add(path, was, None, Action::Copy);
-                }
-            }
+            (Some(_), _) => self.fail(path, super::VOLUME_GONE),
             (None, Some(_)) if is_volume.is_some() => self.fail(path, VOLUME_NEW),
             (None, Some(is)) if !rolls_back && is.stat.is_dir() != was.stat.is_dir() => {
                 self.plan.changed += 1;
@@ -337,7 +332,7 @@ impl<'a> Planner<'a> {
                 .wanted
                 .nodes
                 .get(dir)
-                .filter(|was| is_covered && was.stat.is_dir() && was.source.made.is_some());
+                .filter(|was| is_covered && was.stat.is_dir() && was.source.snapshot.is_some());
             parents.insert(dir.to_owned(), (is.stat, was.cloned()));
         }
     }

@@ -5,6 +5,7 @@
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Instant;
 
 use rustix::fs::{OFlags, RenameFlags};
@@ -20,18 +21,27 @@ use super::undo::wait_for_history;
 use super::{Error, Watcher};
 use okapifs_runtime::system::beneath::{Dir, PathError, hidden_name, if_there};
 
-/// Replaces the file at a place with the version that a snapshot shows.
+/// Gives the file at a place the version that a snapshot shows.
 pub(super) fn replace(
-    place: &Place,
+    source: &Place,
     snapshot: &Snapshot,
     watcher: Watcher<'_>,
 ) -> Result<Tally, Error> {
-    let (parent, name) = place.dir.parent_of(&place.below)?;
-    let old = snapshot.way_to(&place.below);
-    let was = Stat::from(place.dir.metadata(&old)?);
-    let from = Side { dir: &place.dir, path: &old, stat: &was };
-    let is_safe = is_in_snapshot(place, &parent.metadata(name)?.into())?
-        || wait_for_history(&place.dir, watcher)?;
+    let (parent, name) = source.dir.parent_of(&source.below)?;
+    let old = source.way(Some(snapshot));
+    let was = Stat::from(source.dir.metadata(&old)?);
+    let from = Side { dir: &source.dir, path: &old, stat: &was };
+    let report = |is_whole: bool, kept| {
+        sync(&parent, name)?;
+        let without_owner = Vec::from_iter((!is_whole).then(|| parent.path_of(name)));
+        Ok(Tally { files: 1, kept, without_owner, ..Tally::default() })
+    };
+    // The source may be in an enclosing volume, which has other snapshots.
+    let place = &Place::new(Arc::new(parent.dir("")?), name.into());
+    let Some(present) = place.stat(None)? else {
+        return report(copy_file(from, &parent, name)?, None);
+    };
+    let is_safe = is_in_snapshot(place, &present)? || wait_for_history(&place.dir, watcher)?;
     watcher.go_on()?;
     let present = Stat::from(parent.metadata(name)?);
     let beside = hidden_name("restored");
@@ -61,9 +71,7 @@ pub(super) fn replace(
     if is_linked {
         is_whole = overwrite_file(from, (&parent, name), &present)?;
     }
-    sync(&parent, name)?;
-    let without_owner = Vec::from_iter((!is_whole).then(|| parent.path_of(name)));
-    Ok(Tally { files: 1, kept, without_owner, ..Tally::default() })
+    report(is_whole, kept)
 }
 
 /// Commits the content of a file, if it is a regular file that this user may read.

@@ -21,6 +21,8 @@ pub(super) struct Tally {
     pub(super) removed: usize,
     /// Changed files that stay as they are.
     pub(super) changed: usize,
+    /// Files and directories that had left a removed directory, and are not restored.
+    pub(super) moved: usize,
     /// Where a replaced file now is, if no snapshot has it.
     pub(super) kept: Option<PathBuf>,
     /// Paths that were restored without their owner or some other attribute.
@@ -33,6 +35,7 @@ impl Tally {
         self.files += other.files;
         self.removed += other.removed;
         self.changed += other.changed;
+        self.moved += other.moved;
         self.without_owner.extend(other.without_owner);
         self.failures.extend(other.failures);
     }
@@ -97,7 +100,7 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Tally { files, removed, changed, kept, without_owner, failures } = &self.tally;
+        let Tally { files, removed, changed, moved, kept, without_owner, failures } = &self.tally;
         let time = match self.made {
             (oldest, latest) if oldest == latest => format!("at {}", local(latest)),
             (oldest, latest) => format!("between {} and {}", local(oldest), local(latest)),
@@ -137,6 +140,9 @@ impl fmt::Display for Report {
         }
         if let Some(kept) = kept {
             write!(f, "; no snapshot had the replaced file, so it is now {}", printable(kept))?;
+        }
+        if *moved > 0 {
+            write!(f, "; left out {} that had been moved elsewhere", count(*moved, "path"))?;
         }
         if *changed > 0 {
             write!(

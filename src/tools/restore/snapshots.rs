@@ -1,8 +1,6 @@
-//! Lists the snapshots of a directory, and the names that only they have.
+//! Lists the snapshots of a directory.
 
-use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -32,6 +30,11 @@ impl Snapshot {
         Self::in_snapdir(dir, snapdir(dir)?, name.to_owned())
     }
 
+    /// Returns the number of snapshots that show `dir` to this user.
+    pub(super) fn count(dir: &Dir) -> Result<usize, PathError> {
+        Ok(names(dir, &snapdir(dir)?)?.len())
+    }
+
     fn in_snapdir(dir: &Dir, snapdir: String, name: String) -> Result<Option<Self>, PathError> {
         // An ordinary directory with that name has no such attribute.
         let seconds = if_shown(dir.number(Path::new(&snapdir).join(&name), MADE))?.flatten();
@@ -40,7 +43,7 @@ impl Snapshot {
     }
 
     /// Returns the relative path from a directory to this snapshot's version of `below`.
-    pub fn way_to(&self, below: impl AsRef<Path>) -> PathBuf {
+    pub(crate) fn way_to(&self, below: impl AsRef<Path>) -> PathBuf {
         Path::new(&self.snapdir).join(&self.name).join(below)
     }
 
@@ -55,6 +58,10 @@ fn snapdir(dir: &Dir) -> Result<String, PathError> {
     Ok(name.unwrap_or_else(|| SNAPDIR.to_owned()))
 }
 
+fn names(dir: &Dir, snapdir: &str) -> Result<Vec<(OsString, bool)>, PathError> {
+    Ok(if_shown(dir.dir(snapdir).and_then(|list| list.names()))?.unwrap_or_default())
+}
+
 /// Returns `None` for a path that does not exist, or that this user may not see.
 pub fn if_shown<T>(found: Result<T, PathError>) -> Result<Option<T>, PathError> {
     match found {
@@ -67,29 +74,9 @@ pub fn if_shown<T>(found: Result<T, PathError>) -> Result<Option<T>, PathError> 
 /// monitors' log. Their dates can have another order, because a clock may have been wrong.
 pub(super) fn snapshots_of(dir: &Dir) -> Result<Vec<Snapshot>, PathError> {
     let (snapdir, mut snapshots) = (snapdir(dir)?, Vec::new());
-    for (name, _) in if_shown(dir.dir(&snapdir).and_then(|list| list.names()))?.unwrap_or_default()
-    {
+    for (name, _) in names(dir, &snapdir)? {
         let name = name.to_string_lossy().into_owned();
         snapshots.extend(Snapshot::in_snapdir(dir, snapdir.clone(), name)?);
     }
     Ok(snapshots)
-}
-
-/// Returns the names that a directory no longer has, each with the latest snapshot that shows it.
-pub fn removed_from(dir: &Dir) -> Result<BTreeMap<OsString, Snapshot>, PathError> {
-    let changed = |dir: &Dir| dir.metadata("").map(|found| (found.ctime(), found.ctime_nsec()));
-    let present: HashSet<OsString> = dir.names()?.into_iter().map(|(name, _)| name).collect();
-    let (mut removed, mut listed) = (BTreeMap::new(), HashSet::new());
-    for snapshot in snapshots_of(dir)?.into_iter().rev() {
-        // Most snapshots were made for a change elsewhere, and have the same names as the next.
-        let names = dir.dir(snapshot.way_to("")).and_then(|shown| {
-            if listed.insert(changed(&shown)?) { shown.names() } else { Ok(Vec::new()) }
-        });
-        for (name, _) in if_shown(names)?.unwrap_or_default() {
-            if !present.contains(&name) {
-                removed.entry(name).or_insert_with(|| snapshot.clone());
-            }
-        }
-    }
-    Ok(removed)
 }

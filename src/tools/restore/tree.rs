@@ -9,8 +9,9 @@ use parking_lot::Mutex;
 
 use super::compare::Side;
 use super::moment::{Pick, Times, pick};
+use super::place::way_to;
 use super::report::explained;
-use super::snapshots::VOLUME;
+use super::snapshots::{Snapshot, VOLUME, if_shown};
 use super::stat::Stat;
 use super::{Error, Progress, Watcher};
 use okapifs_runtime::system::beneath::{Dir, PathError, if_there};
@@ -19,8 +20,25 @@ use okapifs_runtime::system::side_by_side::side_by_side;
 /// The directory from which a tree's paths start.
 pub(super) struct Source {
     pub(super) dir: Dir,
-    /// When its snapshot was made, or `None` for the present.
-    pub(super) made: Option<SystemTime>,
+    /// `None` for the present.
+    pub(super) snapshot: Option<Snapshot>,
+}
+
+impl Source {
+    /// Reads the tree at `top` in the directory `base`, as a snapshot of `dir` or the present
+    /// shows it.
+    pub(super) fn read(
+        (dir, snapshot, base): (&Dir, Option<&Snapshot>, &Path),
+        top: &Path,
+        watcher: Watcher<'_>,
+    ) -> Result<Tree, Error> {
+        let Some(dir) = if_there(dir.dir(way_to(snapshot, base)))? else {
+            return Ok(Tree::default());
+        };
+        // An open directory keeps its snapshot from being thinned out.
+        let dir = if_shown(dir.opened())?.unwrap_or(dir);
+        Tree::read(&Arc::new(Self { dir, snapshot: snapshot.cloned() }), top, watcher)
+    }
 }
 
 #[derive(Clone)]
@@ -34,7 +52,7 @@ pub(super) struct Node {
 }
 
 /// One path with everything below it, and the directories that lead to it.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Tree {
     /// Each node comes after its parent.
     pub(super) nodes: BTreeMap<PathBuf, Node>,
@@ -49,13 +67,13 @@ impl Node {
 }
 
 impl Tree {
-    /// Reads the tree at `top`, as far as it exists and lies in that volume.
+    /// Reads the tree at `top`, as far as it exists and lies in the volume of `top`.
     pub(super) fn read(
         source: &Arc<Source>,
         top: &Path,
-        volume: Option<u64>,
         watcher: Watcher<'_>,
     ) -> Result<Self, Error> {
+        let volume = if_shown(source.dir.number(top, VOLUME))?.flatten();
         let tree = Mutex::new(Self::default());
         let add = |path: PathBuf, stat: Stat, volume: Option<u64>| {
             let node = Node { source: Arc::clone(source), stat, volume, is_lost: false };
@@ -77,7 +95,7 @@ impl Tree {
             dir.each_name(|name, _| match dir.metadata(name).map(Stat::from) {
                 Ok(stat) if stat.is_dir() => deeper.push((path.join(name), stat)),
                 Ok(stat) => add(path.join(name), stat, None),
-                Err(error) if source.made.is_none() && error.is(rustix::io::Errno::NOENT) => {}
+                Err(error) if source.snapshot.is_none() && error.is(rustix::io::Errno::NOENT) => {}
                 Err(error) => add_gap(&path.join(name), error),
             })
         };
@@ -96,15 +114,25 @@ impl Tree {
         Ok(tree.into_inner())
     }
 
-    /// Adds the entries of an older tree that this tree lacks.
-    pub(super) fn complete_from(&mut self, older: Self) {
-        for (path, node) in older.nodes {
+    /// Adds the entries of an older tree that this tree lacks, even under another name.
+    pub(super) fn complete_from(&mut self, older: &Self) {
+        let identity = |Node { stat, .. }: &Node| {
+            let content = (!stat.is_dir()).then_some((stat.size, stat.modified));
+            Some((stat.born.filter(|_| stat.is_dir() || stat.links == 1)?, content))
+        };
+        let new = self.nodes.iter().filter(|(path, _)| !older.has(path));
+        let renamed: HashSet<_> = new.filter_map(|(_, node)| identity(node)).collect();
+        for (path, node) in &older.nodes {
             // A file may have taken the place of a directory.
-            if self.has_parent_of(&path) {
-                self.nodes.entry(path).or_insert(node);
+            if self.has_parent_of(path) && identity(node).is_none_or(|it| !renamed.contains(&it)) {
+                self.nodes.entry(path.clone()).or_insert_with(|| node.clone());
             }
         }
-        self.gaps.extend(older.gaps);
+        self.gaps.extend(older.gaps.clone());
+    }
+
+    pub(super) fn has(&self, path: &Path) -> bool {
+        self.nodes.contains_key(path) || self.gaps.contains_key(path)
     }
 
     fn has_parent_of(&self, path: &Path) -> bool {
@@ -169,7 +197,7 @@ impl Tree {
         tree
     }
 
-    fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+    pub(super) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
         self.nodes.keys().chain(self.gaps.keys())
     }
 

@@ -9,8 +9,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::Error;
 use super::compare::{Difference, Side, difference};
+use super::lineage::{Sighting, sightings};
 use super::place::{Open, Place};
-use super::snapshots::{Snapshot, if_shown, snapshots_of};
+use super::snapshots::Snapshot;
 use super::stat::Stat;
 use okapifs_runtime::clock::timestamp;
 use okapifs_runtime::system::beneath::PathError;
@@ -24,10 +25,11 @@ const LASTED: Duration = Duration::from_secs(11);
 const COMMITS_PER_SAVE: u64 = 2;
 
 /// A state that a file was in for a while. Each snapshot of a directory is a version of it.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Debug)]
 pub struct Version {
     /// The latest snapshot that shows this version, or `None` for the present version.
     pub snapshot: Option<Snapshot>,
+    pub(super) place: Place,
     /// The path at which this version can be read.
     pub path: PathBuf,
     /// The earliest whole second for which `restore --at` picks it.
@@ -60,29 +62,17 @@ impl Version {
     }
 }
 
-/// Returns all versions of a path, the oldest first, from the nearest directory that has old ones.
-pub fn versions(path: &Path, open: Open<'_>) -> Result<(Place, Vec<Version>), Error> {
-    let mut places = Place::all(path, open)?;
-    // A directory's own snapshots do not show an earlier directory with its name.
-    if places.len() > 1 && places[0].below.as_os_str().is_empty() {
-        places.remove(0);
+/// Returns all versions of a path, the oldest first.
+pub fn versions(path: &Path, open: Open<'_>) -> Result<Vec<Version>, Error> {
+    match of_sightings(sightings(path, open)?)? {
+        versions if versions.is_empty() => Err(Error::no_snapshot(path, open)),
+        versions => Ok(versions),
     }
-    let mut nearest = None;
-    for place in places {
-        let versions = versions_at(&place)?;
-        if versions.iter().any(|version| version.snapshot.is_some()) {
-            return Ok((place, versions));
-        }
-        nearest.get_or_insert((place, versions));
-    }
-    let found = nearest.filter(|(_, versions)| !versions.is_empty());
-    found.ok_or_else(|| Error::no_snapshot(path, open))
 }
 
-fn versions_at(place: &Place) -> Result<Vec<Version>, PathError> {
+pub(super) fn of_sightings(all: Vec<Sighting>) -> Result<Vec<Version>, PathError> {
     let mut versions: Vec<Version> = Vec::new();
-    for snapshot in snapshots_of(&place.dir)?.into_iter().map(Some).chain([None]) {
-        let Some(stat) = if_shown(place.stat(snapshot.as_ref()))?.flatten() else { continue };
+    for Sighting { place, snapshot, stat } in all {
         let way = place.way(snapshot.as_ref());
         let mut version = Version {
             path: place.dir.path_of(&way),
@@ -91,11 +81,13 @@ fn versions_at(place: &Place) -> Result<Vec<Version>, PathError> {
             last: stat,
             is_in_named_snapshot: snapshot.as_ref().is_some_and(|it| !it.is_automatic()),
             snapshot,
+            place,
         };
         if let Some(before) = versions.last().filter(|_| !stat.is_dir()) {
-            let (dir, old) = (&place.dir, place.way(before.snapshot.as_ref()));
-            let old = Side { dir, path: &old, stat: &before.last };
-            if difference(old, Side { dir, path: &way, stat: &stat })? <= Difference::Time {
+            let old = before.place.way(before.snapshot.as_ref());
+            let old = Side { dir: &before.place.dir, path: &old, stat: &before.last };
+            let new = Side { dir: &version.place.dir, path: &way, stat: &stat };
+            if difference(old, new)? <= Difference::Time {
                 (version.since, version.first) = (before.since, before.first);
                 version.is_in_named_snapshot |= before.is_in_named_snapshot;
                 versions.pop();
@@ -117,14 +109,11 @@ fn since(stat: &Stat, first_seen: Option<&Snapshot>, before: Option<&Version>) -
     if stat.is_dir() || is_older { *made } else { changed.min(*made) }
 }
 
-/// Returns the snapshot that shows an existing file as it was before its last burst of writing.
-pub(super) fn before_last_burst<'a>(
-    place: &Place,
-    versions: &'a [Version],
-) -> Result<Option<&'a Snapshot>, PathError> {
+/// Returns the version of an existing file before its last burst of writing.
+pub(super) fn before_last_burst(versions: &[Version]) -> Result<Option<&Version>, PathError> {
     let number = |version: &Version| {
-        let path = place.way(version.snapshot.as_ref());
-        Side { dir: &place.dir, path: &path, stat: &version.last }.version()
+        let path = version.place.way(version.snapshot.as_ref());
+        Side { dir: &version.place.dir, path: &path, stat: &version.last }.version()
     };
     for [version, next] in versions.array_windows().rev() {
         let Some(snapshot) = &version.snapshot else { continue };
@@ -133,7 +122,7 @@ pub(super) fn before_last_burst<'a>(
         if version.is_in_named_snapshot
             || was_at_rest(&version.first, snapshot.made, &next.first, commits)
         {
-            return Ok(Some(snapshot));
+            return Ok(Some(version));
         }
     }
     Ok(None)

@@ -31,6 +31,9 @@ use okapifs_runtime::system::beneath::Dir;
 use okapifs_text::path::quoted;
 use okapifs_text::print;
 
+/// The advice for a backup that lacks the writes of an absent mount.
+pub const WHEN_BACK: &str = "run the command again when it is mounted again, or run `okapifs machine remove` if its machine is gone";
+
 /// Marks the error of a survey whose snapshot no longer exists.
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -41,7 +44,7 @@ pub(crate) struct SnapshotGone;
 /// A new temporary snapshot.
 pub struct Taken {
     pub name: String,
-    /// Whether a connected mount may have failed to save its writes for it.
+    /// Whether a mount may have failed to save its writes for it.
     pub(crate) lacks_writes: bool,
 }
 
@@ -146,7 +149,7 @@ impl Tree {
         Ok(self.dir.attribute("", "user.okapifs.encryption")?.is_none_or(|it| it == "names"))
     }
 
-    /// Returns the snapshots of one of its volumes, oldest first.
+    /// Returns the snapshots and parts of one of its volumes, oldest first.
     fn snapshots(&self, volume: VolumeId) -> anyhow::Result<Vec<SnapshotEntry>> {
         let rows = self.rows(Survey::Snapshots { dir: self.top_of(volume) })?;
         rows.into_iter().map(|row| admin::payload!(row, Row::Snapshot)).collect()
@@ -174,10 +177,10 @@ impl Tree {
                     "continuing without the unsaved writes of the mount {mount}, so the files that it is writing may be empty or incomplete: run the command again when `okapifs sync` succeeds there"
                 ),
                 None => format!(
-                    "the mount {mount} is out of reach: run the command again when it is back, to include its unsaved writes"
+                    "continuing without the unsaved writes of the mount {mount}, which is out of reach: {WHEN_BACK}"
                 ),
             });
         }
-        Ok(Taken { name, lacks_writes: absent_mounts.iter().any(|it| it.ends_with(STALLED)) })
+        Ok(Taken { name, lacks_writes: !absent_mounts.is_empty() })
     }
 }

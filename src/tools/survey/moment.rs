@@ -10,6 +10,7 @@ use super::diff::{Renames, compare};
 use super::view::{State, View};
 use super::{Tree, Volume};
 use okapifs_protocol::types::Timestamp;
+use okapifs_protocol::wire::queries::PART;
 
 /// Returns the view with the snapshot of that name, or `None` if the tree's own volume has none. A
 /// nested volume without such a snapshot is shown at the same time.
@@ -39,6 +40,7 @@ fn state_at(tree: &Tree, volume: Volume, time: Timestamp) -> anyhow::Result<Stat
         return Ok(State::Empty);
     }
     let mut earlier = tree.snapshots(volume.id)?;
+    earlier.retain(|snapshot| !snapshot.name.starts_with(PART));
     // The dates are out of order if a clock was wrong.
     let last = earlier.iter().rposition(|snapshot| snapshot.time <= time);
     let next = earlier.drain(last.map_or(0, |last| last + 1)..).next().map(State::Snapshot);

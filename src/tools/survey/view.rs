@@ -46,10 +46,14 @@ impl<'a> View<'a> {
         Self { tree, volumes, directories, linked: HashMap::new() }
     }
 
-    /// Returns the view in which each volume has the snapshot of that name, if there is one.
+    /// Returns the view with the snapshot of that name. A nested volume that it does not cover has
+    /// its own snapshot of that name, if there is one.
     pub(crate) fn named(tree: &'a Tree, volumes: &[Volume], name: &str) -> anyhow::Result<Self> {
+        let own = tree.snapshots(tree.volume)?.into_iter().find(|one| one.name == name);
+        let is_covered = |one: &SnapshotEntry| own.as_ref().is_some_and(|it| it.id.op == one.id.op);
         let part = |volume: &Volume| {
-            let found = tree.snapshots(volume.id)?.into_iter().find(|one| one.name == name);
+            let all = tree.snapshots(volume.id)?.into_iter();
+            let found = all.filter(|it| is_covered(it) || it.name == name).max_by_key(is_covered);
             anyhow::Ok((*volume, found.map_or(State::Unknown, State::Snapshot)))
         };
         Ok(Self::new(tree, volumes.iter().map(part).collect::<Result<Vec<_>, _>>()?))

@@ -6,6 +6,7 @@ mod disks;
 mod identity;
 mod mirror;
 mod model;
+mod recipes;
 mod sources;
 mod surveys;
 
@@ -36,6 +37,9 @@ tests![
     identity::a_mirror_spares_servers_and_nodes_and_names_other_files,
     identity::a_second_run_names_the_first,
     identity::mistakes_in_a_schedule_show_in_the_status,
+    recipes::restic_saves_and_restores_ten_nested_volumes,
+    recipes::a_nested_volume_is_in_a_snapshot_or_cannot_be_opened,
+    recipes::rclone_uploads_nested_volumes_and_fails_on_a_name_that_it_would_skip,
     sources::no_user_or_mount_stops_the_rest_of_a_mirror,
     sources::a_restricted_client_reads_a_file_whose_first_name_is_elsewhere,
     sources::a_copy_is_closed_before_it_gets_private_content,

@@ -136,4 +136,5 @@ pub(super) fn the_mirror_of_a_source_in_a_private_directory_is_private() {
         mirror(&source, &disk.path().join("copy"), &[]);
         assert_eq!(shell(disk.path(), &format!("stat -c %a copy; cat copy/{name}")), "700\ntext\n");
     }
+    assert_eq!(shell(disk.path(), "cat copy/.okapifs-mirror/mode"), "755\n");
 }

@@ -12,6 +12,7 @@ use crate::common::runner::{only_if_long, tests};
 use crate::common::{stays, wait_for};
 
 tests![
+    a_job_that_fills_the_cluster_spares_small_recent_history: Waits,
     a_reboot_beside_a_full_disk_costs_no_history_and_no_write: Waits,
     history_stays_while_the_filesystems_retain_deleted_shards: Waits,
     a_write_right_after_deleting_a_snapshot_gets_its_space: Waits,
@@ -53,6 +54,18 @@ fn a_reboot_beside_a_full_disk_costs_no_history_and_no_write() {
     writer.join().expect("no panic").expect("the write ends after the reboot");
     cluster.have_done(&["restore", file.to_str().expect("UTF-8")]);
     assert!(fs::read(file).expect("restored") == vec![7; 2 << 20]);
+}
+
+fn a_job_that_fills_the_cluster_spares_small_recent_history() {
+    let cluster = with_capacities(&[150, 150, 150]);
+    let (small, _large) = (removed_file(&cluster, "small", 1), removed_file(&cluster, "large", 40));
+    let output = cluster.mnt().join("output");
+    let error = write_synced(&output, &vec![1; 400 << 20]).expect_err("it does not fit");
+    assert_eq!(error.raw_os_error(), Some(libc::ENOSPC));
+    assert!(volumes_that_lost_history(&cluster) > 0);
+    fs::remove_file(output).expect("removed");
+    cluster.have_done(&["restore", small.to_str().expect("UTF-8")]);
+    assert!(fs::read(small).expect("restored") == vec![7; 1 << 20]);
 }
 
 fn history_stays_while_the_filesystems_retain_deleted_shards() {

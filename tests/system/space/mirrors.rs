@@ -58,8 +58,9 @@ fn a_mirror_continues_while_writes_wait_and_keeps_the_previous_copies() {
     cluster.signal_server("server-2", libc::SIGKILL);
     shell(&writer, ": > document; sync document; echo new >> document");
     shell(&writer, "mkdir dir; echo new > dir/file");
-    let said = mirror(&source, &copy, &["--in-place"]);
-    assert!(said.contains("may be empty or incomplete") && !said.contains("up to date"), "{said}");
+    let run = mirror_command(&source, &copy, &["--in-place"]).output().expect("it can be run");
+    assert_fails(&run, "may be empty or incomplete");
+    assert!(!text(&run).contains("up to date"), "{}", text(&run));
     assert_eq!(shell(&copy, &format!("cat saved {HOME}/replaced/*/document")), "saved\nold\n");
     let record = &cluster.status()["mirrors"][0];
     assert!(record["copied"] == copied && record["trouble"].is_string(), "{record}");

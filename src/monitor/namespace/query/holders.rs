@@ -99,15 +99,20 @@ impl Search<'_> {
         let unlisted = match self.unlisted.entry(volume) {
             btree_map::Entry::Occupied(known) => known.into_mut(),
             btree_map::Entry::Vacant(new) => {
-                let all = super::snapshots(self.read, volume)?;
+                let all = super::snapshots_and_parts(self.read, volume)?;
                 self.records += all.len() as u64;
                 new.insert(all)
             }
         };
         let [from, to] =
             [life.start, life.end].map(|op| unlisted.partition_point(|one| one.id.op < op));
-        let showing = unlisted.drain(from..to.max(from));
-        self.found.snapshots.extend(showing.map(|snapshot| (volume, snapshot.name)));
+        for SnapshotEntry { id, name, .. } in unlisted.drain(from..to.max(from)) {
+            // A part can be deleted only with its named snapshot.
+            let whole = get(self.read, &keys::snapshot(volume, id.op))?.and_then(|it| it.part_of());
+            let whole = whole.unwrap_or(volume);
+            let record = get(self.read, &keys::snapshot(whole, id.op))?;
+            self.found.snapshots.extend([(whole, record.map_or(name, |it| it.name))]);
+        }
         Ok(())
     }
 }

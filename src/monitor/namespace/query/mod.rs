@@ -43,20 +43,24 @@ use okapifs_protocol::types::{
 };
 use okapifs_protocol::wire::admin::SnapshotStatus;
 use okapifs_protocol::wire::mutations::is_too_long;
-use okapifs_protocol::wire::queries::{Answer, MapSlice, Query, SnapshotEntry, SnapshotId};
+use okapifs_protocol::wire::queries::{Answer, MapSlice, PART, Query, SnapshotEntry, SnapshotId};
 
 pub use super::early_drops::shortened;
 pub(crate) use super::encryption::{encrypted_volumes, has_plaintext_name, may_replace_master};
 pub use super::encryption::{encryption, master};
+pub(crate) use super::history::is_any as has_snapshots;
 pub(crate) use super::holdings::{Footprint, Held, footprints};
 pub(crate) use super::machines::{facts, registry};
-pub(crate) use super::mirrors::all as mirrors;
+pub(crate) use super::mirrors::{all as mirrors, is_abandoned};
 pub(crate) use super::moves::spared_below;
 pub(crate) use super::protection::{adds_to_protected, protected_volumes, protections};
 pub(crate) use super::receipts::has_receipt;
 pub(crate) use super::recovery::knows;
 pub use super::recovery::recovery;
 pub(crate) use super::retention::{days, history_since, superfluous};
+pub(crate) use super::running_time::{Clocks, running_time};
+pub(crate) use super::sessions::evicted_grants;
+pub(crate) use super::spared::{Budget as HistoryBudget, WHOLE as WHOLE_BUDGET};
 pub(crate) use super::sweep::to_sweep;
 pub use cluster::doomed;
 pub use cluster::{cluster, evicted_mounts, monitors, op_seq, orphans, server, servers, session};
@@ -168,6 +172,15 @@ fn tell(read: &dyn Read, query: &Query, budget: usize) -> Result<Answer, Fail> {
 ///
 /// Fails if the store fails.
 pub fn snapshots(read: &dyn Read, volume: VolumeId) -> Result<Vec<SnapshotEntry>, StoreError> {
+    let mut all = snapshots_and_parts(read, volume)?;
+    all.retain(|snapshot| !snapshot.name.starts_with(PART));
+    Ok(all)
+}
+
+fn snapshots_and_parts(
+    read: &dyn Read,
+    volume: VolumeId,
+) -> Result<Vec<SnapshotEntry>, StoreError> {
     let entry = |(op, snapshot): (OpSeq, Snapshot)| SnapshotEntry {
         id: SnapshotId { volume, op },
         name: snapshot.name,

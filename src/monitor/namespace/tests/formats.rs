@@ -5,11 +5,11 @@ use crate::namespace::command::Command;
 use crate::namespace::records::{
     AnnouncedStop, Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter,
     Courtesy, Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord,
-    Evicted, Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode, InodeReservation,
-    LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move,
-    Old, Orphan, Piece, Protection, Range, Receipt, Recovery, Reference, Reservation, Server,
-    Session, SessionSubtree, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume,
-    VolumeHome, Xattr,
+    Evicted, EvictedGrants, Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode,
+    InodeReservation, LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord,
+    Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Recovery, Reference,
+    Reservation, RunningTime, Server, Session, SessionSubtree, Shard, SlotReply, Snapshot, Stripe,
+    Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
 };
 use okapifs_protocol::wire::formats::{check, formats};
 
@@ -36,6 +36,8 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Encryption,
         Entry,
         Evicted,
+        EvictedGrants,
+        RunningTime,
         Goodbye,
         Grant,
         Guard,

@@ -7,8 +7,8 @@ use super::super::txn::get;
 use super::compaction::{extents_of, kept, look, relocate, relocation, tidy_up};
 use super::model::{Run, STEPS};
 use super::*;
+use crate::namespace::query::Clocks;
 use okapifs_protocol::wire::deferred_ops::{DeferredOp, Named};
-use okapifs_runtime::steady::Aging;
 
 /// Maps each relocated block to the place where it was first written, which identifies its content.
 #[derive(Default)]
@@ -271,7 +271,7 @@ fn a_volume_takes_its_history_along_unless_files_could_be_had_back() {
     assert_eq!(world.act(Action::SetHistory { directory: dir, days: 0 }), Outcome::Done);
     let now = Timestamp::default();
     for (volume, name) in
-        query::superfluous(&world.store, Aging::settled(now.seconds), |_| false).unwrap()
+        query::superfluous(&world.store, &Clocks::settled(now.seconds), |_| false).unwrap()
     {
         world.delete_snapshot(volume.directory(), &name);
     }
@@ -312,7 +312,7 @@ fn a_directory_idle_for_sixty_days_is_kept_for_thirty_after_removal() {
     let is_shown_after = |world: &mut World, days: i64| {
         world.idle_s += days * DAY;
         for (_, name) in
-            query::superfluous(&world.store, Aging::settled(world.now().seconds), |_| false)
+            query::superfluous(&world.store, &Clocks::settled(world.now().seconds), |_| false)
                 .unwrap()
         {
             world.delete_snapshot(Ino::ROOT, &name);
@@ -345,7 +345,8 @@ fn thinning_spares_recent_snapshots_and_those_that_are_read() {
     };
     let all = names(&world);
     let gone = |seconds, is_read: bool| -> Vec<String> {
-        let gone = query::superfluous(&world.store, Aging::settled(seconds), |_| is_read).unwrap();
+        let gone =
+            query::superfluous(&world.store, &Clocks::settled(seconds), |_| is_read).unwrap();
         gone.into_iter().map(|(_, name)| name).collect()
     };
     let now = world.now().seconds;

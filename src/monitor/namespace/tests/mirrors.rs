@@ -1,10 +1,10 @@
 //! Tests of temporary snapshots and of the records of mirrors.
 
 use super::*;
+use crate::namespace::query::Clocks;
 use okapifs_protocol::wire::events::EventKind;
 use okapifs_protocol::wire::mirrors::Mirror;
 use okapifs_protocol::wire::survey::{Cursor, Row, Step, Survey};
-use okapifs_runtime::steady::Aging;
 
 fn temporary(name: &str) -> Action {
     Action::CreateTemporary { directory: Ino::ROOT, name: name.to_owned() }
@@ -25,7 +25,7 @@ fn thinning_spares_a_temporary_snapshot_that_is_new_or_read_or_a_base() {
         world.done(action);
     }
     let unused = |world: &World, age_s: i64, is_read: bool| {
-        let ages = Aging::settled(world.now().seconds + age_s);
+        let ages = &Clocks::settled(world.now().seconds + age_s);
         let all = query::superfluous(&world.store, ages, |_| is_read).unwrap();
         Vec::from_iter(all.into_iter().map(|(_, name)| name))
     };

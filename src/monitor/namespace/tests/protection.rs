@@ -2,10 +2,10 @@
 
 use super::history::file_in_volume;
 use super::*;
+use crate::namespace::query::Clocks;
 use okapifs_protocol::wire::events::EventKind;
 use okapifs_protocol::wire::peers::Profile;
 use okapifs_protocol::wire::retention::{Protection, Weakening};
-use okapifs_runtime::steady::Aging;
 
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
@@ -64,7 +64,7 @@ fn a_protected_snapshot_neither_gives_way_nor_can_be_deleted_until_its_period_is
     world.drop_all_history();
     assert_eq!((world.kept().1, world.footprint().yielding_bytes), (4 * BLOCK, 0));
     let is_thinned = |world: &World| {
-        !query::superfluous(&world.store, Aging::settled(1 << 40), |_| false).unwrap().is_empty()
+        !query::superfluous(&world.store, &Clocks::settled(1 << 40), |_| false).unwrap().is_empty()
     };
     let delete = Action::DeleteSnapshot { directory: ROOT, name };
     world.pass(7 * DAY - 1);

@@ -4,9 +4,9 @@
 use super::history::file_in_volume;
 use super::model::{Run, STEPS};
 use super::*;
+use crate::namespace::query::Clocks;
 use crate::namespace::query::Footprint;
 use okapifs_protocol::wire::events::EventKind;
-use okapifs_runtime::steady::Aging;
 
 impl World {
     /// A cluster with one client, whose root volume has a history.
@@ -33,7 +33,7 @@ impl World {
 
     /// Returns the footprints at a time when no temporary snapshot is in use any more.
     fn footprints(&self) -> Vec<Footprint> {
-        query::footprints(&self.store, Aging::settled(1 << 40), |_| false).unwrap()
+        query::footprints(&self.store, &Clocks::settled(1 << 40), &[].into(), |_| false).unwrap()
     }
 
     /// Creates a file with that many blocks.

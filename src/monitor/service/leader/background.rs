@@ -51,6 +51,7 @@ pub(crate) async fn run(leader: Arc<Leadership>) {
         () = list_closed(&leader) => {}
         () = events::run(&leader) => {}
         () = leader.recall_outside_subtrees() => {}
+        () = leader.count_running_time() => {}
         () = leader.thin_history() => {}
         () = leader.make_room() => {}
         () = leader.age_protections() => {}

@@ -11,8 +11,9 @@ use std::time::Duration;
 use super::Leadership;
 use super::state::giving_way::{Drops, GivingWay, Shortage, Situation, yielding_bytes};
 use crate::namespace::command::Action;
-use crate::namespace::query;
+use crate::namespace::query::{self, Clocks};
 use crate::store::StoreError;
+use okapifs_protocol::types::level::RUNNING_TIME_LEVEL;
 use okapifs_protocol::types::{Ino, OpSeq, SessionId};
 use okapifs_protocol::wire::metadata::Refusal;
 use okapifs_runtime::sometimes;
@@ -29,7 +30,44 @@ const THIN_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a program that has removed an open file may take to close it, if it is about to.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The running time is stored whenever this leader's part of it has doubled, within these limits.
+/// An idle cluster then rarely writes, and one that runs briefly still ages its history.
+const STORE_INTERVALS: (Duration, Duration) = (Duration::from_mins(5), Duration::from_hours(1));
+
 impl Leadership {
+    /// Measures the running time, until the leadership is over.
+    pub(super) async fn count_running_time(&self) {
+        let (began, mut counted_s, mut due) = (self.clock.monotonic(), 0, STORE_INTERVALS.0);
+        loop {
+            let led = self.clock.monotonic().saturating_sub(began);
+            let seconds = led.as_secs() - std::mem::replace(&mut counted_s, led.as_secs());
+            let is_due = led >= due;
+            if is_due {
+                due = led + led.min(STORE_INTERVALS.1);
+            }
+            if let Err(error) = self.add_running_time(seconds, is_due).await {
+                log::warn!("the running time was not stored, so history may last longer: {error}");
+            }
+            tokio::time::sleep(THIN_INTERVAL).await;
+        }
+    }
+
+    async fn add_running_time(&self, seconds: u64, is_due: bool) -> Result<(), Refusal> {
+        let state = query::op_seq(&*self.store)?;
+        self.state.lock().running_time.advance(seconds, state);
+        if is_due
+            && query::level(&*self.store)? >= RUNNING_TIME_LEVEL
+            && query::has_snapshots(&*self.store)?
+        {
+            self.submit(Action::SetRunningTime(self.clocks().running)).await?;
+        }
+        Ok(())
+    }
+
+    fn clocks(&self) -> Clocks {
+        Clocks { dates: self.ages(), running: self.state.lock().running_time.clone() }
+    }
+
     /// Thins out the histories, until the leadership is over.
     pub(super) async fn thin_history(&self) {
         tokio::time::sleep(LOOK_INTERVAL).await;
@@ -44,7 +82,7 @@ impl Leadership {
     /// Deletes the automatic snapshots that need not be kept any longer.
     pub(super) async fn thin(&self) -> Result<(), Refusal> {
         let is_read = self.state.lock().snapshot_reads.at(self.clock.monotonic());
-        for (volume, name) in query::superfluous(&*self.store, self.ages(), is_read)? {
+        for (volume, name) in query::superfluous(&*self.store, &self.clocks(), is_read)? {
             self.delete_if_there(volume.directory(), name).await?;
         }
         Ok(())
@@ -83,13 +121,15 @@ impl Leadership {
             return Ok(());
         }
         let deleting = self.state.lock().servers.deleting();
-        let (ages, is_read) = (self.ages(), self.state.lock().snapshot_reads.at(now));
+        let is_read = self.state.lock().snapshot_reads.at(now);
+        let budgets = self.state.lock().servers.history_budgets();
+        let clocks = self.clocks();
         let survey = self.on_snapshot(move |read| {
             let garbage = match is_short && query::is_deleting(read, &deleting)? {
                 true => Some(query::bytes_to_delete(read, &deleting)?),
                 false => None,
             };
-            Ok((query::footprints(read, ages, is_read)?, garbage))
+            Ok((query::footprints(read, &clocks, &budgets, is_read)?, garbage))
         });
         let (mut footprints, garbage) = survey.await?;
         *surveyed = Some((latest, now + SURVEY_REST * self.clock.monotonic().saturating_sub(now)));
@@ -103,6 +143,7 @@ impl Leadership {
         let (mut shortages, classes, volumes) = {
             let state = &mut *self.state.lock();
             state.servers.histories_hold(yielding);
+            state.servers.reserve_for_history(&footprints);
             let shortages = state.servers.shortages(&garbage);
             let mut classes = BTreeMap::new();
             for class in shortages.keys().filter_map(|shortage| shortage.class()) {

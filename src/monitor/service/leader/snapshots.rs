@@ -16,6 +16,7 @@ use crate::namespace::command::Action;
 use crate::namespace::records::Evicted;
 use crate::namespace::{holds, query};
 use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::level::NESTED_LEVEL;
 use okapifs_protocol::types::{FileKind, Ino, SessionId, VolumeId};
 use okapifs_protocol::wire::claims::MOUNTS_DIR;
 use okapifs_protocol::wire::metadata::Refusal;
@@ -32,6 +33,24 @@ impl Leadership {
     ) -> Result<Vec<String>, Refusal> {
         let action = Action::CreateSnapshot { directory, name }.once(id);
         self.submit_after_writes(&[VolumeId::of(directory)], action).await
+    }
+
+    /// Like [`Self::create_snapshot`], and the snapshot also covers the volumes below.
+    pub(super) async fn create_nested_snapshot(
+        &self,
+        id: Option<u128>,
+        directory: Ino,
+        name: String,
+    ) -> Result<Vec<String>, Refusal> {
+        if query::level(&*self.store)? < NESTED_LEVEL {
+            return Err(Refusal::Malformed(
+                "a snapshot covers nested volumes only once all machines are upgraded: add --no-nested"
+                    .to_owned(),
+            ));
+        }
+        let volumes = query::volumes_under(&*self.store, directory)?;
+        let action = Action::CreateNestedSnapshot { directory, name }.once(id);
+        self.submit_after_writes(&volumes, action).await
     }
 
     /// Makes a temporary snapshot of the volumes at and below a directory. Returns the mounts whose
@@ -102,6 +121,10 @@ impl Leadership {
         for (session, Evicted { owner, client, .. }) in query::evicted_mounts(&*self.store)? {
             // A claim's mount writes only to its own volume, and only while it has the hold.
             if client.mountpoint.starts_with(MOUNTS_DIR) && !holders.contains(&session) {
+                continue;
+            }
+            let held = query::evicted_grants(&*self.store, session)?;
+            if held.is_some_and(|held| !volumes.iter().any(|volume| held.contains(volume))) {
                 continue;
             }
             // A revoked client's mount can never return to save its writes.

@@ -92,9 +92,8 @@ impl Inventory {
         let client = client.iter().filter(|client| is_stolen || !client.revoked);
         items.extend(client.map(|client| format!("the client {}", client.name)));
         items.extend(mounts.iter().map(|mount| format!("the mount {}", mount.escape_debug())));
-        items.extend(
-            mirrors.iter().map(|it| format!("the record of its mirror {}", it.destination)),
-        );
+        let unscheduled = mirrors.iter().filter(|it| it.every_s == 0);
+        items.extend(unscheduled.map(|it| format!("the record of its mirror {}", it.destination)));
         if is_stolen && !tokens.is_empty() {
             items.push(counted(tokens.len() as u64, "token"));
         }

@@ -122,7 +122,7 @@ impl<'a> Retirement<'a> {
             unstarted,
             doubtful: _,
             tokens,
-            mirrors,
+            mirrors: _,
         } = &held;
         for name in servers.iter().chain(unstarted) {
             self.revoke(MemberKind::Server, name).await?;
@@ -144,7 +144,6 @@ impl<'a> Retirement<'a> {
             print::line(format_args!("  {line}"));
         }
         done?;
-        self.forget(mirrors).await?;
         self.drain(servers).await?;
         self.wait_until_drained().await?;
         self.finish().await
@@ -293,9 +292,15 @@ impl<'a> Retirement<'a> {
         }
     }
 
-    /// Forgets the machine's mirrors, which would stay overdue and keep their snapshots.
+    /// Forgets the machine's mirrors, which would keep their snapshots. One with a schedule stays
+    /// overdue, so that the backups do not end unnoticed.
     async fn forget(&self, mirrors: &[Mirror]) -> anyhow::Result<()> {
-        for Mirror { id, destination, .. } in mirrors {
+        for mirror @ Mirror { id, destination, every_s, .. } in mirrors {
+            if *every_s > 0 {
+                let advice = mirror.how_to_continue();
+                print::line(format_args!("the mirror at {destination} no longer runs: {advice}"));
+                continue;
+            }
             self.admin.have_done(&Request::Mirror(mirrors::Request::Forget { id: *id })).await?;
             print::line(format_args!("forgot the mirror at {destination}; its files stay there"));
         }

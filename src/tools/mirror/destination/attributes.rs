@@ -74,8 +74,9 @@ impl Destination<'_> {
         self.set_mode(&copy, mode & 0o700).map_err(self.root.error(path))
     }
 
-    /// Leaves the top directory to its owner alone, whatever the source's mode is.
-    pub(in crate::mirror) fn keep_top_private(&self) -> Result<(), PathError> {
+    /// Leaves the top directory to its owner alone, and records the source's mode for a restore.
+    pub(in crate::mirror) fn keep_top_private(&self, mode: u32) -> Result<(), PathError> {
+        self.home.replace("mode", format!("{mode:o}\n").as_bytes())?;
         let top = self.root.metadata("")?;
         self.private_top.get_or_init(|| (top.dev(), top.ino()));
         self.close(Path::new(""))

@@ -8,7 +8,7 @@ mod sizes;
 
 use std::ops::Range;
 
-use super::{encryption, lies_in, snapshots};
+use super::{encryption, lies_in, snapshots_and_parts};
 use crate::namespace::fail::{Fail, answered};
 use crate::namespace::inodes::{live, named};
 use crate::namespace::keys::{self, Keyed};
@@ -116,7 +116,7 @@ pub(super) fn page(
             page.extend(cursor, rows?)
         }
         Survey::Snapshots { dir } => {
-            let all = snapshots(read, live(read, dir)?.volume)?;
+            let all = snapshots_and_parts(read, live(read, dir)?.volume)?;
             page.extend(cursor, all.into_iter().map(|one| (one.id.op.0, Row::Snapshot(one))))
         }
         Survey::Changed { top, from, to } => {

@@ -245,6 +245,7 @@ impl Leadership {
             | admin::Request::CreateVolume { .. }
             | admin::Request::SetVolume { .. }
             | admin::Request::CreateSnapshot { .. }
+            | admin::Request::CreateNestedSnapshot { .. }
             | admin::Request::DeleteSnapshot { .. }
             | admin::Request::SetHistory { .. }
             | admin::Request::Protect { .. }

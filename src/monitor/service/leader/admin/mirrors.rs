@@ -71,9 +71,21 @@ impl Leadership {
                     "this client has {MIRRORS_PER_CLIENT} mirrors already: remove one with `okapifs mirror --forget ID`"
                 )));
             }
-            Request::Record(mirror) => Action::RecordMirror { owner: by.name.clone(), mirror },
+            Request::Record(mirror) => {
+                // A machine that was installed again takes over the schedule from its old identity.
+                for old in records.iter().filter(|it| is_continued_by(&it.mirror, &mirror)) {
+                    if query::is_abandoned(&*self.store, old)? {
+                        self.submit(Action::ForgetMirror { id: old.mirror.id }).await?;
+                    }
+                }
+                Action::RecordMirror { owner: by.name.clone(), mirror }
+            }
             Request::Forget { id } => Action::ForgetMirror { id },
         };
         self.submit_about(action.once(once)).await.map(|()| Response::Done)
     }
+}
+
+fn is_continued_by(old: &Mirror, new: &Mirror) -> bool {
+    new.every_s > 0 && old.is_at(&new.host, &new.destination)
 }

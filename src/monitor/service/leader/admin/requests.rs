@@ -148,6 +148,10 @@ impl Leadership {
                 // Callers that send no id are too old to know the longer answer.
                 Ok(id.map_or(Response::Done, |_| Response::SnapshotCreated { absent_mounts }))
             }
+            Request::CreateNestedSnapshot { directory, name } => {
+                let absent_mounts = self.create_nested_snapshot(id, directory, name).await?;
+                Ok(Response::SnapshotCreated { absent_mounts })
+            }
             Request::DeleteSnapshot { directory, name } => {
                 self.delete_snapshot(id, directory, name).await.map(|()| Response::Done)
             }
@@ -294,6 +298,7 @@ fn changes_files(request: &Request) -> bool {
             | Request::CreateVolume { .. }
             | Request::SetVolume { .. }
             | Request::CreateSnapshot { .. }
+            | Request::CreateNestedSnapshot { .. }
             | Request::DeleteSnapshot { .. }
             | Request::SetHistory { .. }
             | Request::Protect { .. }

@@ -111,7 +111,14 @@ impl Leadership {
         let paused_rewrites = self.state.lock().paused_rewrites();
         let freeing_nothing = self.state.lock().servers.freeing_nothing();
         let released_claims = self.state.lock().released_claims.volumes(self.clock.monotonic());
-        let mirrors = query::mirrors(&*self.store)?.into_iter().map(|record| record.mirror);
+        let (mut overdue_mirrors, mut abandoned_mirrors) = (Vec::new(), Vec::new());
+        for record in query::mirrors(&*self.store)? {
+            if record.mirror.every_s > 0 && query::is_abandoned(&*self.store, &record)? {
+                abandoned_mirrors.push(record.mirror);
+            } else if record.mirror.is_overdue(self.clock.now().seconds) {
+                overdue_mirrors.push(record.mirror);
+            }
+        }
         Ok(Snapshot {
             without_agent: self.without_agent(&members.machines())?,
             monitors_behind: behind.map(|(id, _)| id).collect(),
@@ -130,7 +137,8 @@ impl Leadership {
             freeing_nothing,
             protections: query::protections(&*self.store)?,
             released_claims,
-            overdue_mirrors: mirrors.filter(|it| it.is_overdue(self.clock.now().seconds)).collect(),
+            overdue_mirrors,
+            abandoned_mirrors,
             recovery: query::recovery(&*self.store)?,
             missing_subtrees: subtrees::missing(&*self.store)?,
             skews: self.skews()?,

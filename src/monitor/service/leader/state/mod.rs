@@ -82,6 +82,8 @@ pub(crate) struct State {
     pub(crate) deletions: Deletions,
     pub(crate) compaction: Compaction,
     pub(crate) snapshot_reads: SnapshotReads,
+    /// The stored running time, and the time for which this leader has led.
+    pub(crate) running_time: crate::namespace::records::RunningTime,
     pub(crate) event_log: EventLog,
     pub(crate) loads: Loads,
     pub(crate) released_claims: ReleasedClaims,
@@ -151,6 +153,7 @@ impl State {
             deletions: Deletions::default(),
             compaction: Compaction::default(),
             snapshot_reads: SnapshotReads::new(now),
+            running_time: query::running_time(store)?,
             event_log,
             loads: Loads::default(),
             released_claims: ReleasedClaims::default(),

@@ -1,11 +1,11 @@
-//! Reports the clients whose subtree does not exist, whose clock is wrong, or that have parked
-//! changes.
+//! Reports the clients whose subtree does not exist, whose clock is wrong, that have parked
+//! changes, or that refuse the NFS server.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Reason, Snapshot};
 use okapifs_protocol::types::Health;
-use okapifs_protocol::wire::admin::{NO_SENTINEL, PARKED, counted, listed, reason_key};
+use okapifs_protocol::wire::admin::{NFS_LEASES, NO_SENTINEL, PARKED, counted, listed, reason_key};
 use okapifs_protocol::wire::machines::ID_PREFIX;
 
 /// Returns one reason for each path, because all clients of a reusable token share theirs.
@@ -41,6 +41,14 @@ pub(super) fn parked(snapshot: &Snapshot) -> impl Iterator<Item = Reason> {
             counted(files, "file")
         );
         Reason::warn("parked", why).about([host])
+    })
+}
+
+pub(super) fn refusing_nfs(snapshot: &Snapshot) -> impl Iterator<Item = Reason> {
+    let all = snapshot.mount_troubles.iter().filter(|(_, troubles)| troubles.refuses_nfs);
+    BTreeSet::from_iter(all.map(|(host, _)| host)).into_iter().map(|host| {
+        let why = format!("a mount on {host} refuses the NFS server, because {NFS_LEASES}");
+        Reason::warn("nfs-refused", why).about([host])
     })
 }
 

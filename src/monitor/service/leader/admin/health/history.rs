@@ -69,6 +69,7 @@ pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
         reasons.push(Reason::warn("protected-full", text).about(full));
     }
     reasons.extend(snapshot.overdue_mirrors.iter().map(overdue));
+    reasons.extend(snapshot.abandoned_mirrors.iter().map(abandoned));
     reasons
 }
 
@@ -82,7 +83,8 @@ fn kept_without_claim(paths: &[&str]) -> Reason {
     Reason::warn("protected-unclaimed", text).about(paths)
 }
 
-fn overdue(Mirror { id, host, destination, copied, trouble, .. }: &Mirror) -> Reason {
+fn overdue(mirror: &Mirror) -> Reason {
+    let Mirror { id, host, destination, copied, trouble, .. } = mirror;
     let state = match *copied {
         Some(seconds) => {
             format!("its last complete copy is from {}", Timestamp { seconds, nanos: 0 })
@@ -91,11 +93,18 @@ fn overdue(Mirror { id, host, destination, copied, trouble, .. }: &Mirror) -> Re
     };
     let advice = match trouble {
         Some(trouble) => format!("the last run failed: {trouble}"),
-        None => format!(
-            "see logs/mirror.log on that machine, or give the mirror up with `okapifs mirror --forget {id:08x}`"
-        ),
+        None => format!("see logs/mirror.log on that machine, {}", mirror.how_to_continue()),
     };
     let text = format!("the mirror at {host}:{destination} is overdue, and {state}; {advice}");
+    Reason::warn("mirror-overdue", text).about([id])
+}
+
+fn abandoned(mirror: &Mirror) -> Reason {
+    let Mirror { id, host, destination, .. } = mirror;
+    let text = format!(
+        "the mirror at {host}:{destination} is overdue, because its machine was removed: {}",
+        mirror.how_to_continue()
+    );
     Reason::warn("mirror-overdue", text).about([id])
 }
 

@@ -98,6 +98,8 @@ pub(crate) struct Snapshot {
     /// The volumes that Kubernetes has recently tried to delete.
     pub(crate) released_claims: BTreeSet<VolumeId>,
     pub(crate) overdue_mirrors: Vec<Mirror>,
+    /// The scheduled mirrors of removed machines.
+    pub(crate) abandoned_mirrors: Vec<Mirror>,
     pub(crate) recovery: Option<Recovery>,
     /// The clients whose subtree does not exist, each with its path.
     pub(crate) missing_subtrees: BTreeMap<String, Vec<u8>>,
@@ -206,6 +208,7 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>, BTreeSet<Strin
     reasons.extend(clients::reasons(snapshot));
     reasons.extend(clients::wrong_clocks(snapshot));
     reasons.extend(clients::parked(snapshot));
+    reasons.extend(clients::refusing_nfs(snapshot));
     reasons.sort_by_key(|reason| std::cmp::Reverse(reason.health));
     let worst = reasons.first().map_or(Health::Ok, |reason| reason.health);
     // Only this key shows a draining server's maintenance, so no other reason may displace it.

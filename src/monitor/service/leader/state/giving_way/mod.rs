@@ -7,8 +7,11 @@
 //! 2. volumes whose history of the last day exceeds their quota. The replicated state shows this,
 //!    so a new leader knows it at once;
 //! 3. volumes that have grown most, from just before the shortage until now;
-//! 4. all other volumes together, oldest snapshot first;
+//! 4. all other volumes together;
 //! 5. the snapshot of a running mirror, but only for a waiting writer.
+//!
+//! In each group, snapshots older than a day go first, by age. Of the last day's, those that free
+//! the most go first, and some are spared: the footprints leave their data out.
 //!
 //! A mild shortage drops nothing from the last day, but such history still counts towards covering
 //! the shortfall. So a volume that keeps rewriting its files cannot push out the old history of
@@ -179,6 +182,12 @@ struct Step<'a> {
     cover: u64,
 }
 
+impl Step<'_> {
+    fn is_of_last_day(&self) -> bool {
+        self.footprint.snapshots[self.index].is_of_last_day
+    }
+}
+
 /// The latest drop for a shortage.
 #[derive(Clone, Copy, Debug)]
 struct Round {
@@ -323,10 +332,8 @@ impl GivingWay {
             // The monitors cannot say how much is missing.
             Shortage::Monitors => (cover(&causes).div_ceil(2), cover(&bystanders).div_ceil(2)),
         };
-        let is_allowed = |step: &Step<'_>| {
-            !matches!(shortage, Shortage::Low(_))
-                || situation.age_s(&step.footprint.snapshots[step.index]) > DAY_S
-        };
+        let is_allowed =
+            |step: &Step<'_>| !matches!(shortage, Shortage::Low(_)) || !step.is_of_last_day();
         let limit = match situation.circumstances(shortage).allowance {
             _ if shortage == Shortage::Monitors => u64::MAX,
             Allowance::Round => all / ROUND_PART,
@@ -377,7 +384,9 @@ impl GivingWay {
                 }
             }
         }
-        line.sort_by_key(|(time, step)| (step.rank, *time));
+        line.sort_by_key(|(time, step)| {
+            (step.rank, step.is_of_last_day().then_some(Reverse(step.cover)), *time)
+        });
         (line.into_iter().map(|(_, step)| step).collect(), leaving)
     }
 }

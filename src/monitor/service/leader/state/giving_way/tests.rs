@@ -39,6 +39,7 @@ impl Scene {
         let held = |(index, (age, mib)): (usize, &(i64, u64))| Held {
             name: format!("{name}{index}"),
             time: TODAY - age,
+            is_of_last_day: *age <= DAY,
             size: Size { bytes: mib * MIB, metadata: mib * MIB / 8 },
             bytes_from: index,
             metadata_from: index,
@@ -141,6 +142,13 @@ fn live_data_gets_the_oldest_history_of_all_volumes_and_no_more_than_it_needs() 
     scene.grow(2, 100);
     assert_eq!(scene.drops(Some((SEVERE, 50)), 1), ["writer0"]);
     assert_eq!(scene.drops(Some((SEVERE, 50)), 3), ["a0", "b0", "writer0"]);
+}
+
+#[test]
+fn of_the_last_day_the_snapshot_that_frees_the_most_goes_first() {
+    let mut scene = Scene { writer_mib: Some(128), ..Scene::settled() };
+    scene.volume("a", None, &[(900, 8), (600, 500), (300, 8)]);
+    assert_eq!(scene.drops(Some((SEVERE, 100)), 9), ["a1"]);
 }
 
 #[test]

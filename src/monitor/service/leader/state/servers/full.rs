@@ -39,6 +39,6 @@ impl Servers {
             let stays = entry.duty != ServerDuty::Drain && entry.weight > Weight(0);
             stays && kind.class.takes(entry.class)
         });
-        raw_room(totals(staying, |it| it.usage.room_bytes()), kind.copies.into()) >= full_bytes()
+        raw_room(totals(staying, Server::writers_room), kind.copies.into()) >= full_bytes()
     }
 }

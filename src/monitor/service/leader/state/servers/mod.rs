@@ -19,6 +19,7 @@ mod listings;
 mod liveness;
 mod reboots;
 mod relief;
+mod reserve;
 mod retaining;
 mod room;
 mod standing;
@@ -121,6 +122,8 @@ struct Server {
     entry: ServerEntry,
     name: String,
     usage: Usage,
+    /// The share of its [`reserve`] that no snapshot uses.
+    unused_reserve: u64,
     /// True if its shards are rebuilt elsewhere. The server must register before it counts again.
     given_up: bool,
     /// True if its drain was ordered during its present absence.
@@ -222,6 +225,7 @@ impl Servers {
             name: record.name.clone(),
             pings,
             usage: record.info.usage,
+            unused_reserve: 0,
             told_room: record.info.usage.room_bytes(),
             given_up: record.given_up,
             was_drained_while_absent: false,

@@ -39,12 +39,11 @@ impl Servers {
         let is_present = |server: &Server| {
             server.is_in_service() && !self.downtimes.contains_key(&server.entry.id)
         };
-        let present =
-            |server: &Server| if is_present(server) { server.usage.room_bytes() } else { 0 };
+        let present = |server: &Server| if is_present(server) { server.writers_room() } else { 0 };
         let hoped_for = |server: &Server| match server.contact {
             // All of its space may be free, because its usage dates from its registration.
             Contact::Unheard => server.usage.open_bytes(),
-            Contact::Heard { .. } => server.usage.room_bytes(),
+            Contact::Heard { .. } => server.writers_room(),
         };
         let without = raw_room(totals(self.expected(kind.class), present), kind.copies.into());
         let with = raw_room(totals(self.expected(kind.class), hoped_for), kind.copies.into());
@@ -76,7 +75,7 @@ impl Servers {
 
     /// Returns the free space that each domain will have when its servers have returned.
     pub(super) fn rooms_after_reboots(&self, class: StorageClass) -> Vec<u64> {
-        totals(self.expected(class), |server| server.usage.room_bytes())
+        totals(self.expected(class), Server::writers_room)
     }
 
     /// Returns the servers of a class that take new data now, or are expected to soon.

@@ -32,6 +32,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 pub(super) struct Relief {
     /// The bytes of user data that dropping each volume's history would free.
     yielding: BTreeMap<VolumeId, u64>,
+    /// The bytes of user data in the [reserve](super::reserve), by the class of their volumes.
+    pub(super) spared: BTreeMap<StorageClass, u64>,
     /// When the writers that wait in each class first and last asked for space.
     asked: BTreeMap<StorageClass, Range<Duration>>,
     dropped_at: Option<Duration>,

@@ -48,7 +48,8 @@ impl Servers {
             .filter(|it| it.entry.is_fast() && volume.class == StorageClass::NONE);
         let fast_bytes = user_bytes(fast.map(|server| server.usage.used_bytes).sum(), volume.width);
         Fullness {
-            used_bytes: used_bytes + fast_bytes - yielding,
+            used_bytes: (used_bytes + fast_bytes - yielding)
+                .saturating_sub(self.spared(volume.class)),
             free_bytes: free_bytes + yielding,
         }
     }
@@ -148,14 +149,14 @@ impl Servers {
             server.standing().offers_space() && !without.contains(&server.entry.id)
         };
         let mut rooms =
-            self.rooms(|server| is_taken(server) && is_present(server), Usage::room_bytes);
+            self.sum_by_domain(|it| is_taken(it) && is_present(it), Server::writers_room);
         if rooms.len() < usize::from(kind.copies) {
-            rooms = self.rooms(is_taken, Usage::room_bytes);
+            rooms = self.sum_by_domain(is_taken, Server::writers_room);
         }
         if rooms.is_empty() {
             // All servers of the class are out of service. They are not full, so writes must wait.
             let servers = self.servers.values().filter(|server| is_taken(server));
-            rooms.extend(servers.map(|server| server.usage.room_bytes()).max());
+            rooms.extend(servers.map(Server::writers_room).max());
         }
         rooms
     }
