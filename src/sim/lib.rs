@@ -8,7 +8,7 @@
 //! compares the histories with the [`models`], and [`checks`] the cluster at rest. The same plan
 //! always gives the same run. [`search`] runs many plans and shrinks those that fail, and the
 //! [`scenarios`] script single stories. A [`lasting`] fault is also checked before it is healed.
-//! Plans with small disks run out of [`space`].
+//! Plans with small disks run out of [`space`], and others check what is kept of the [`past`].
 //!
 //! The machines are in [`okapifs_runtime::sim`]. Only fjall ([`store`]), the agent and the [`kernel`]
 //! are replaced. `CONTRIBUTING.md` explains how to run seeds and read a failure, and
@@ -27,6 +27,7 @@ mod coverage;
 mod crash;
 mod durability;
 mod faults;
+mod files;
 mod handover;
 mod history;
 mod journal;
@@ -36,6 +37,7 @@ mod models;
 mod mount_setup;
 mod observer;
 mod overdue;
+mod past;
 mod plan;
 mod programs;
 mod run;

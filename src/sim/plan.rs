@@ -18,6 +18,7 @@ use super::cluster::{FastServers, Shape};
 use super::faults::{Fault, FlushFault, Kind, LEADER, MARKED};
 use super::lasting::Lasting;
 use super::mount_setup::MountSetup;
+use super::past::Past;
 use super::programs::Spec;
 use super::space::SmallDisks;
 use okapifs_protocol::types::Levels;
@@ -57,6 +58,8 @@ pub(super) struct Plan {
     pub(super) faults: Vec<Timed>,
     pub(super) lasting: Option<Lasting>,
     pub(super) small_disks: Option<SmallDisks>,
+    #[serde(default)]
+    pub(super) past: Option<Past>,
     /// The machine that follows the change feed, while an administrator runs `who` and `top`.
     pub(super) observer: Option<String>,
     /// Whether the mounts' machines also compete for an exclusive claim.
@@ -89,6 +92,13 @@ impl Plan {
         let random = &SeededRandom::new(seed);
         if SeededRandom::new(!seed).below(10) == 0 {
             return Self::with_small_disks(seed, random);
+        }
+        if SeededRandom::new(seed.rotate_left(32)).below(16) == 0 {
+            let shape = Shape { monitors: 3, ..Shape::SMALL };
+            return Self {
+                past: Some(Past::new(random, shape)),
+                ..Self::calm(seed, random, shape)
+            };
         }
         let (data, parity) = pick(random, &[(1, 1), (1, 2), (2, 1), (2, 1), (2, 2), (3, 2)]);
         let (monitors, spares) = (pick(random, &[1, 3, 3, 3, 5]), pick(random, &[0, 1, 2]));
@@ -196,6 +206,7 @@ impl Plan {
             faults,
             lasting: None,
             small_disks: None,
+            past: None,
             observer,
             has_claim: may_stall && random.below(3) == 0,
             has_shutdowns: may_stall && shape.held_level.is_none() && random.below(2) == 0,
@@ -215,6 +226,12 @@ impl Plan {
             is_encrypted: random.below(4) == 0,
             ..Shape::SMALL
         };
+        let calm = Self::calm(seed, random, shape);
+        Self { small_disks: Some(SmallDisks::new(random, shape)), ..calm }
+    }
+
+    /// Returns a plan without programs or faults.
+    fn calm(seed: u64, random: &SeededRandom, shape: Shape) -> Self {
         Self {
             seed,
             shape,
@@ -224,7 +241,8 @@ impl Plan {
             programs: Vec::new(),
             faults: Vec::new(),
             lasting: None,
-            small_disks: Some(SmallDisks::new(random, shape)),
+            small_disks: None,
+            past: None,
             observer: None,
             has_claim: false,
             has_shutdowns: false,
@@ -237,20 +255,12 @@ impl Plan {
         let shape =
             Shape { mounts: 2, has_janitor: true, has_reader: false, held_level: None, ..shape };
         let slow = |spec: Spec| Spec { pause_ms: 4 * spec.pause_ms, ..spec };
+        let calm = Self::calm(seed, random, shape);
         Self {
-            seed,
-            shape,
-            has_small_sizes: random.below(2) == 0,
-            bound_ms: None,
             mounts: (0..shape.mounts).map(|at| MountSetup::new(random, at == 0)).collect(),
             programs: (0..=random.below(2)).map(|_| slow(Spec::new(random))).collect(),
-            faults: Vec::new(),
             lasting: Some(Lasting::new(random, shape)),
-            small_disks: None,
-            observer: None,
-            has_claim: false,
-            has_shutdowns: false,
-            full_at_the_end: Vec::new(),
+            ..calm
         }
     }
 }
@@ -732,6 +742,9 @@ impl fmt::Display for Plan {
         }
         if let Some(Lasting { fault, moment }) = &self.lasting {
             writeln!(f, "  for two minutes: {fault} ({moment:?})")?;
+        }
+        if let Some(past) = &self.past {
+            writeln!(f, "  {past:?}")?;
         }
         if let Some(small_disks) = &self.small_disks {
             writeln!(f, "  {small_disks:?}")?;

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures::future::{OptionFuture, join, join_all, join4};
+use futures::future::{OptionFuture, join, join_all, join5};
 use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
@@ -49,7 +49,8 @@ pub(super) fn run(plan: Plan) -> ! {
                 OptionFuture::from(plan.lasting.as_ref().map(|it| Box::pin(it.run(cluster))));
             let shortages =
                 OptionFuture::from(plan.small_disks.as_ref().map(|it| Box::pin(it.run(cluster))));
-            let faults = join4(faults, lasting, shortages, sleep(least));
+            let past = OptionFuture::from(plan.past.as_ref().map(|it| Box::pin(it.run(cluster))));
+            let faults = join5(faults, lasting, shortages, past, sleep(least));
             let faults = async {
                 match &shutdowns {
                     Some(shutdowns) => Box::pin(shutdowns.during(faults)).await,

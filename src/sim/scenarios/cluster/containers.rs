@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::files::Files;
 use super::wait_until_all_vote;
 use crate::checks::check_leaks;
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_protocol::types::{Errno, Ino, Limit, VolumeChanges};
 use okapifs_protocol::wire::admin::Request;

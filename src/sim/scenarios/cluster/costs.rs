@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::files::Files;
 use super::used_bytes;
 use crate::cluster::{Cluster, Shape};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_config::find;
 use okapifs_protocol::types::Ino;

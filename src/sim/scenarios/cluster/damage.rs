@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::{sleep, timeout};
 
-use super::files::{Files, content};
 use super::{MIB, assert_stays, check_data, used_bytes, wait_for_status};
 use crate::checker::Checker;
 use crate::checks::{check_at_rest, check_leaks, eventually, wait_until_healthy};
 use crate::cluster::Shape;
 use crate::faults::{Fault, Kind};
+use crate::files::{Files, content};
 use crate::run::scenario;
 use okapifs_protocol::types::{Errno, Ino, VolumeChanges};
 use okapifs_protocol::wire::admin::{Request, Status};

@@ -2,12 +2,12 @@
 
 use anyhow::ensure;
 
-use super::files::Files;
 use super::{MIB, server, wait_for_status, wait_until_all_vote};
 use crate::checker::Checker;
 use crate::checks::{eventually, wait_until_healthy};
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_protocol::types::ServerDuty::{self, Drain, Maintenance, Serve};
 use okapifs_protocol::types::ServerState;

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::files::Files;
 use super::{MIB, assert_stays, server, wait_for_status};
 use crate::checks::{check_at_rest, wait_until_healthy};
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_protocol::types::ServerState;
 use okapifs_protocol::wire::admin::Status;

@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::sleep;
 
-use super::files::{Files, content};
 use super::workload::longest_wait;
 use super::{MIB, check_data};
 use crate::administrator::{remove_server, set_class};
@@ -17,6 +16,7 @@ use crate::checker::Checker;
 use crate::checks::{check_at_rest, eventually, wait_until_healthy};
 use crate::cluster::{Cluster, FastServers, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::{Files, content};
 use crate::run::scenario;
 use crate::tiers;
 use okapifs_monitor::namespace::query;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::files::Files;
 use crate::claims::{Claim, Mounted, WRITE, mkdir};
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_client::fs::{Caller, Handle, Place};
 use okapifs_protocol::types::Errno;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::join;
 use tokio::time::{sleep, timeout};
 
-use super::files::Files;
 use super::wait_until_all_vote;
 use crate::checks::wait_until_healthy;
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::mount_setup::MountSetup;
 use crate::programs::stored;
 use crate::run::scenario;

@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::sleep;
 
-use super::files::{Files, content};
 use super::{MIB, server, wait_for_status, wait_until_all_vote};
 use crate::checker::Checker;
 use crate::checks::{check_at_rest, eventually};
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::{Files, content};
 use crate::run::scenario;
 use okapifs_client::Fs;
 use okapifs_client::fs::SetAttr;

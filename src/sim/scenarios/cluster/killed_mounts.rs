@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::files::Files;
 use crate::checks::{check_at_rest, wait_until_healthy};
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_client::fs::SetAttr;
 use okapifs_protocol::types::{Errno, Timestamp};

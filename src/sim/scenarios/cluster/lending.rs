@@ -9,12 +9,12 @@ use anyhow::ensure;
 use futures::future::join_all;
 use tokio::sync::watch;
 
-use super::files::Files;
 use super::workload::longest_wait;
 use super::{MIB, assert_stays, check_data, wait_for_status};
 use crate::checker::Checker;
 use crate::checks::eventually;
 use crate::cluster::{Cluster, Shape};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_config::node_dir::make_dir;
 use okapifs_config::{ConfigFile, ServerFile};

@@ -8,7 +8,6 @@ mod damage;
 mod duties;
 mod failing_disks;
 mod fast_servers;
-mod files;
 mod holds;
 mod in_flight;
 mod janitor;

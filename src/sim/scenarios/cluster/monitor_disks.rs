@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::files::Files;
 use super::wait_until_all_vote;
 use super::workload::longest_wait;
 use crate::checks::check_at_rest;
 use crate::cluster::Shape;
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_runtime::sim::marks::LEADS;
 use okapifs_runtime::sim::{DiskErrors, world};

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::files::Files;
 use super::workload::longest_wait;
 use crate::checks::{check_at_rest, wait_until_healthy};
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_protocol::types::{Errno, MonitorRole};
 use okapifs_runtime::sim::marks::LEADS;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::{sleep, timeout};
 
-use super::files::Files;
 use super::in_flight::{byte, set};
 use super::wait_until_all_vote;
 use crate::checker::Checker;
 use crate::checks::eventually;
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::mount_setup::MountSetup;
 use crate::run::scenario;
 use crate::setup;

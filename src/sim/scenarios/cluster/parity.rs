@@ -7,10 +7,10 @@ use anyhow::ensure;
 use tokio::time::sleep;
 
 use super::MIB;
-use super::files::{Files, content};
 use crate::checker::Checker;
 use crate::checks::{check_at_rest, eventually, wait_until_healthy};
 use crate::cluster::{Cluster, FastServers, Shape};
+use crate::files::{Files, content};
 use crate::run::scenario;
 use okapifs_protocol::types::{Ino, VolumeChanges};
 use okapifs_protocol::wire::admin::Request;

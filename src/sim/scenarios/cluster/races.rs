@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::files::Files;
 use super::wait_until_all_vote;
 use crate::checks::check_leaks;
 use crate::cluster::Shape;
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_client::fs::SetAttr;
 use okapifs_config::find;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::files::Files;
 use super::{MIB, wait_for_status};
 use crate::cluster::{Cluster, Shape};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_monitor::namespace::query;
 use okapifs_protocol::types::space::reboot_grace;

@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::sleep;
 
-use super::files::Files;
 use super::{MIB, server, wait_for_status};
 use crate::checker::Checker;
 use crate::checks::{check_at_rest, eventually};
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_config::{ConfigFile, ServerFile};
 use okapifs_monitor::namespace::query;

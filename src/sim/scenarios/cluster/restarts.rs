@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::join;
 use tokio::time::{sleep, timeout};
 
-use super::files::Files;
 use super::replays::chmod;
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::mount_setup::{HOME, MountSetup};
 use crate::run::scenario;
 use crate::setup;

@@ -5,11 +5,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::files::Files;
 use super::{MIB, assert_stays, server, wait_for_status};
 use crate::checks::{check_at_rest, check_leaks};
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_config::find;
 use okapifs_monitor::namespace::query;

@@ -6,11 +6,11 @@ use futures::future::join_all;
 use tokio::join;
 use tokio::time::{Instant, sleep};
 
-use super::files::Files;
 use super::wait_until_all_vote;
 use crate::checks::wait_for_newest_level;
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::kernel::Eviction;
 use crate::plan::{DEAD_LEADER_BOUND_MS, DEAD_READER_BOUND_MS};
 use crate::programs::READ_WRITE;

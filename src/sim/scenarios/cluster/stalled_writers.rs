@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::files::Files;
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_protocol::types::Ino;
 use okapifs_protocol::wire::admin::{Request, Response};

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::files::Files;
 use super::wait_until_all_vote;
 use crate::cluster::Shape;
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_monitor::namespace::query;
 use okapifs_protocol::types::{Ino, VolumeId};

@@ -1,10 +1,10 @@
 //! Servers send their heartbeats, but other machines cannot call them.
 
-use super::files::Files;
 use super::{MIB, assert_stays, wait_for_status, wait_until_all_vote};
 use crate::checks::wait_until_healthy;
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::scenario;
 use okapifs_protocol::types::{Health, ServerChanges, ServerDuty, ServerState};
 use okapifs_protocol::wire::admin::{Request, Status};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::files::Files;
 use crate::cluster::Cluster;
+use crate::files::Files;
 use okapifs_protocol::types::Errno;
 
 const PAUSE: Duration = Duration::from_millis(200);

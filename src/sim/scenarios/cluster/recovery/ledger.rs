@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::draw;
 use crate::cluster::Cluster;
-use crate::scenarios::cluster::files::{Files, content};
+use crate::files::{Files, content};
 use okapifs_protocol::types::{Errno, Incarnation, OpSeq};
 
 const SIZES: [usize; 4] = [1, 4096, 70_000, 300_000];

@@ -16,13 +16,13 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use self::ledger::{Acknowledged, Ledger};
-use super::files::Files;
 use super::in_flight::{byte, set};
 use super::{check_data, wait_until_all_vote};
 use crate::checker::Checker;
 use crate::checks::{check_at_rest, check_leaks, eventually, wait_until_healthy};
 use crate::cluster::{Cluster, Host, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::start;
 use okapifs_monitor::namespace::query;
 use okapifs_protocol::types::{Ino, LockMode, OpSeq};

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::super::files::Files;
 use super::super::{server, wait_for_status};
 use super::operator;
 use crate::checks::{check_at_rest, wait_until_healthy};
 use crate::cluster::{Cluster, Host, Shape};
 use crate::faults::{Fault, Kind};
+use crate::files::Files;
 use crate::run::start;
 use okapifs_monitor::namespace::query;
 use okapifs_protocol::types::ServerDuty;

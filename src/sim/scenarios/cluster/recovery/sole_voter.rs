@@ -12,7 +12,7 @@ use crate::checker::Checker;
 use crate::checks::{eventually, wait_until_healthy};
 use crate::cluster::{Cluster, Shape};
 use crate::faults::{Fault, Kind};
-use crate::scenarios::cluster::files::Files;
+use crate::files::Files;
 use okapifs_runtime::sim::run::simulate_seeds;
 
 #[test]

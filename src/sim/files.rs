@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::MIB;
 use crate::cluster::{Cluster, Mount};
 use okapifs_client::Fs;
 use okapifs_client::fs::{Caller, Handle, NewInode, OpenMode, Place};
@@ -14,6 +13,7 @@ use okapifs_protocol::wire::mutations::RenameMode;
 use okapifs_runtime::random::Random;
 use okapifs_runtime::sim::SeededRandom;
 
+const TRANSFER_BYTES: usize = 1 << 20;
 const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 const READ: OpenMode =
     OpenMode { read: true, write: false, append: false, sync: false, no_atime: false };
@@ -138,7 +138,7 @@ impl Files {
     }
 
     pub(super) async fn write_at(&self, file: Handle, at: usize, data: &[u8]) -> Result<(), Errno> {
-        for (at, part) in (at..).step_by(MIB).zip(data.chunks(MIB)) {
+        for (at, part) in (at..).step_by(TRANSFER_BYTES).zip(data.chunks(TRANSFER_BYTES)) {
             let (place, part) = (Place::At(at as u64), Bytes::copy_from_slice(part));
             self.call(move |fs| async move { fs.write(file, place, part, false).await }).await?;
         }
@@ -149,9 +149,9 @@ impl Files {
         self.call(move |fs| async move {
             let mut data = Vec::new();
             loop {
-                let part = fs.read(file, data.len() as u64, MIB as u32).await?.concat();
+                let part = fs.read(file, data.len() as u64, TRANSFER_BYTES as u32).await?.concat();
                 data.extend_from_slice(&part);
-                if part.len() < MIB {
+                if part.len() < TRANSFER_BYTES {
                     return Ok(data);
                 }
             }
