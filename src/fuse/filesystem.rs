@@ -39,7 +39,7 @@ use okapifs_client::journal::requests::RESENT;
 use okapifs_protocol::types::gates::{EXECUTE, WRITE};
 use okapifs_protocol::types::{self, Errno, FileKind, LockKind, LockRange};
 use okapifs_protocol::wire::feed::{ATTRIBUTE, TOUCH_ATTRIBUTE};
-use okapifs_protocol::wire::queries::EARLIER_PATH_ATTRIBUTE;
+use okapifs_protocol::wire::queries::{EARLIER_PATH_ATTRIBUTE, PRESENT_LINKS_ATTRIBUTE};
 use okapifs_runtime::system::mount_sync::SyncIoctl;
 
 impl Filesystem for Adapter {
@@ -161,8 +161,11 @@ impl Filesystem for Adapter {
     }
 
     fn readlink(&self, by: &Request, node: INodeNo, reply: ReplyData) {
-        let ino = self.ino(node);
+        let (ino, reader) = (self.ino(node), Reader::of(by));
         self.begin(Kind::Lookup.on(ino), by, reply, move |my, reply| async move {
+            if let Err(errno) = reader.may_open(&my, ino, libc::O_RDONLY).await {
+                return reply.error(errno);
+            }
             answer!(reply, my.fs.readlink(ino).await, |target| {
                 reply.send(|reply| reply.data(&target));
             });
@@ -626,6 +629,10 @@ impl Filesystem for Adapter {
             if let Some(place) = name.strip_prefix(EARLIER_PATH_ATTRIBUTE.as_bytes()) {
                 let path = Box::pin(reader.earlier_path(&my, ino, place)).await;
                 return answer!(reply, path, |path| send_xattr(reply, &path, room));
+            }
+            if name == PRESENT_LINKS_ATTRIBUTE.as_bytes() {
+                let links = Box::pin(my.fs.present_links(ino)).await.map(|it| it.to_string());
+                return answer!(reply, links, |links| send_xattr(reply, links.as_bytes(), room));
             }
             if let Some(cursor) = name.strip_prefix(ATTRIBUTE.as_bytes()) {
                 let page = Box::pin(feed::poll(&my, ino, cursor)).await;

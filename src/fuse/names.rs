@@ -93,7 +93,7 @@ pub(super) fn rename(
     let (dir, name) = (on.ino(dir), name.to_vec());
     let (new_dir, new_name) = (on.ino(new_dir), new_name.to_vec());
     let changed = vec![(dir, Some(name.clone())), (new_dir, Some(new_name.clone()))];
-    let thread = by.pid();
+    let (thread, reader) = (by.pid(), Reader::of(by));
     let names = (NameKey::of(dir, &name), NameKey::of(new_dir, &new_name));
     if on.mine.lost_renames.has(thread, names) {
         reply.refuse(Errno::NotFound);
@@ -105,6 +105,9 @@ pub(super) fn rename(
     }
     on.change(Kind::Change, by, reply, changed, move |my, reply| async move {
         let renamed = async {
+            if let Some(squash) = reader.squashed(&my).filter(|_| dir != new_dir) {
+                Box::pin(squash.may_move_out(&my.fs, dir, &name)).await?;
+            }
             let _renaming = my.known.renaming(names.0);
             if mode.replaces() {
                 my.keep_referred((thread, new_dir, new_name.clone())).await?;

@@ -170,6 +170,8 @@ async fn take_from_content(fs: &Fs, ino: Ino, by: Author) -> Result<(), Errno> {
     }
     fs.looks_for_privileges(ino);
     let attr = fs.getattr(ino).await?;
+    let is_squashed = by.uid == Some(0) && fs.squashed_root().is_some();
+    let by = if is_squashed { Author { takes_set_ids: Some(true), ..by } } else { by };
     let left = stripped(attr.mode, || by.may_keep_setgid(attr.gid)).filter(|_| by.takes_set_ids());
     take(fs, &attr, left).await?;
     if are_none(left.unwrap_or(attr.mode)) {

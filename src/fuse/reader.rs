@@ -103,7 +103,8 @@ impl Reader {
     pub(super) async fn may_find(self, my: &Shared, dir: Ino, found: &Attr) -> Result<(), Errno> {
         let bits = match found.kind {
             FileKind::Directory if !my.fs.lists_snapshots(dir) => return Ok(()),
-            FileKind::CharDevice | FileKind::BlockDevice => READ,
+            // The kernel reads these without asking, or keeps a link's target for all users.
+            FileKind::CharDevice | FileKind::BlockDevice | FileKind::Symlink => READ,
             _ => 0,
         };
         self.check_gates(my, found.ino, bits).await

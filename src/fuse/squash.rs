@@ -75,6 +75,17 @@ impl Squash {
         }
     }
 
+    /// Checks a move to another directory, which changes the entry `..` of a moved directory.
+    pub(super) async fn may_move_out(&self, fs: &Fs, dir: Ino, name: &[u8]) -> Result<(), Errno> {
+        match fs.lookup(dir, name).await {
+            Ok(Attr { kind: FileKind::Directory, ino, .. }) => {
+                self.passes(fs, ino, WRITE).await.map(drop)
+            }
+            Ok(_) | Err(Errno::NotFound) => Ok(()),
+            Err(errno) => Err(errno),
+        }
+    }
+
     /// Checks a new name for a file, as `fs.protected_hardlinks` does.
     pub(super) async fn may_link(&self, fs: &Fs, ino: Ino) -> Result<(), Errno> {
         self.owns_or(fs, ino, READ | WRITE).await

@@ -53,11 +53,11 @@ fn versions_follow_renames_and_new_volumes() {
 fn a_deleted_folder_comes_back_without_what_had_left_it() {
     let cluster = Cluster::new(3, 2, 1);
     let mnt = cluster.mnt();
-    run(&mnt, "mkdir d; cd d; echo text | tee kept moved late deleted");
+    run(&mnt, "mkdir d; cd d; echo text | tee kept moved late deleted; ln -s kept link");
     let_stand(&cluster);
     run(&mnt, "mv d/moved .; rm d/deleted");
     let_stand(&cluster);
-    run(&mnt, "mv d/late .; rm -r d");
+    run(&mnt, "mv d/late d/link .; rm -r d");
     cluster.sync();
     run(&mnt, "okapifs restore d");
     assert_eq!(run(&mnt, "ls d"), "kept\n");

@@ -22,7 +22,8 @@ fn a_squashed_root_has_only_the_permissions_of_nobody() {
     shell(
         &cluster.mnt(),
         "set -e; mkdir -m 700 closed; mkdir -m 1777 tmp; echo text | tee closed/f open tmp/f acl secret
-        chmod 600 acl secret; setfacl -m u:65534:r acl; chown -R 1501 *",
+        chmod 600 acl secret; setfacl -m u:65534:r acl; ln -s target closed/link; mkdir -m 777 shared; mkdir -m 755 shared/d; chown -R 1501 *
+        install -m 4777 open suid",
     );
     let token = cluster.okapifs(&["token", "new", "--role", "client", "--root-squash"]).stdout;
     let token = String::from_utf8(token).expect("text");
@@ -33,15 +34,17 @@ fn a_squashed_root_has_only_the_permissions_of_nobody() {
     let guest = cluster.mount_as(&config, &format!("{address}:/"));
 
     // The owner fills the kernel's caches first.
-    assert!(shell_as(1501, &[1501], &guest, "ls closed; cat closed/f secret").status.success());
+    assert!(shell_as(1501, &[1501], &guest, "ls closed/f; cat closed/f secret").status.success());
     let refused = "cat secret|cat closed/f|ls closed|echo >> open|truncate -s 0 open|touch new|rm open|\
         rm tmp/f|mv tmp/f tmp/g|chmod 777 open|chown 0 open|touch open|setfattr -n user.a -v b open|\
-        setfacl -m u:65534:r secret|ln secret tmp/link|mkdir dir";
+        setfacl -m u:65534:r secret|ln secret tmp/link|mkdir dir|readlink closed/link|mv shared/d tmp";
     for line in refused.split('|') {
         assert!(!shell_as(0, &[0], &guest, line).status.success(), "{line}");
     }
     let allowed = "set -e; cat open acl; echo own > tmp/a; chmod 600 tmp/a; mv tmp/a tmp/b; cat tmp/b; rm tmp/b";
     assert_eq!(shell(&guest, allowed), "text\ntext\nown\n");
+    shell(&guest, "echo code >> suid");
+    assert_eq!(shell(&cluster.mnt(), "stat -c %a suid"), "777\n");
 }
 
 fn the_first_key_needs_consent_if_one_disk_holds_all_of_it() {
@@ -70,13 +73,13 @@ fn only_those_who_could_delete_a_file_read_it_in_the_history() {
     shell(
         &mnt,
         "set -e; mkdir -m 755 own; mkdir -m 777 shared; mkdir -m 1777 sticky
-        echo text | tee own/f shared/f sticky/f; chown 1501 own */f",
+        echo text | tee own/f shared/f sticky/f; ln -s secret own/link; chown -h 1501 own */*",
     );
     cluster.have_done(&["snapshot", "create", "named", &mnt_text]);
     shell(&mnt, "touch later; sync later");
     // The first change after history is turned on gets a snapshot at once.
     cluster.have_done(&["volume", "set", &mnt_text, "--history", "30d"]);
-    shell(&mnt, "rm */f");
+    shell(&mnt, "rm */*");
     cluster.sync();
     let readable = |user: u32, snapshot: &str| {
         let line = format!(
@@ -87,5 +90,8 @@ fn only_those_who_could_delete_a_file_read_it_in_the_history() {
     let automatic = shell(&mnt, "ls .snapshot | grep ^2 | head -1");
     assert_eq!(readable(1501, automatic.trim()), "own\nshared\nsticky\n");
     assert_eq!(readable(1502, automatic.trim()), "shared\n");
+    let link = format!("readlink .snapshot/{}/own/link", automatic.trim());
+    let outcomes = [1502, 1501].map(|user| shell_as(user, &[user], &mnt, &link).status.success());
+    assert_eq!(outcomes, [false, true]);
     assert_eq!(readable(1502, "named"), "own\nshared\nsticky\n");
 }

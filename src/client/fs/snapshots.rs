@@ -48,7 +48,7 @@ impl Fs {
 
     /// Returns the number of names that an inode from a snapshot has now, as far as this client may
     /// see them.
-    pub(super) async fn present_links(&self, ino: Ino) -> Result<u32, Errno> {
+    pub async fn present_links(&self, ino: Ino) -> Result<u32, Errno> {
         let (_, ino) = self.session.past.origin(ino).ok_or(Errno::NoAttribute)?;
         match unpack!(Answer::Attr, self.session.query(Query::Attr { ino }).await) {
             Err(Errno::Stale | Errno::AccessDenied) => Ok(0),

@@ -171,7 +171,6 @@ impl Fs {
                 let made = self.session.past.made(ino).ok_or(Errno::NoAttribute)?;
                 Ok(made.seconds.to_string().into_bytes())
             }
-            b"links" => Ok(self.present_links(ino).await?.to_string().into_bytes()),
             b"snapdir" => self.snapdir_in(ino).await,
             b"encryption" => {
                 let volume = self.getattr(ino).await?.volume.present();

@@ -27,6 +27,10 @@ pub const PART: char = '/';
 /// snapshot. The path begins in the directory, which is given by its inode number.
 pub const EARLIER_PATH_ATTRIBUTE: &str = "user.okapifs.was.";
 
+/// This attribute of a file in a snapshot is the number of names that the file has now. It is not
+/// a `user.` attribute, because links and devices have none of those.
+pub const PRESENT_LINKS_ATTRIBUTE: &str = "system.okapifs.links";
+
 /// A request to read metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Query {

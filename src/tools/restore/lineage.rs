@@ -58,9 +58,6 @@ pub(super) fn sightings(path: &Path, open: Open<'_>) -> Result<Vec<Sighting>, Er
     let Some((own, enclosing)) = volumes.split_first() else { return Ok(Vec::new()) };
     let present = own.last().map(|nearest| Sighting::at(nearest, None)).transpose()?.flatten();
     let (mut all, is_gone) = in_volume(own, present.as_ref())?;
-    if is_gone {
-        return Err(Error::VolumeGone(path.to_owned()));
-    }
     // The mount gives no order for the snapshots of different volumes, so their dates decide.
     let made = |it: &Sighting| it.snapshot.as_ref().map(|snapshot| snapshot.made);
     for places in enclosing {
@@ -71,7 +68,7 @@ pub(super) fn sightings(path: &Path, open: Open<'_>) -> Result<Vec<Sighting>, Er
         }
     }
     all.extend(present);
-    Ok(all)
+    if is_gone && all.is_empty() { Err(Error::VolumeGone(path.to_owned())) } else { Ok(all) }
 }
 
 /// Returns the sightings in the snapshots of one volume, the oldest first. Also returns true if the

@@ -11,13 +11,16 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
+use rustix::io::Errno;
 
 use super::lineage::{Sighting, sightings};
 use super::place::{Open, Place};
 use super::snapshots::{Snapshot, if_shown};
 use super::tree::{Node, Source, Tree};
 use super::{Error, Watcher};
-use okapifs_runtime::system::beneath::{Dir, PathError};
+use okapifs_protocol::wire::queries::PRESENT_LINKS_ATTRIBUTE;
+use okapifs_runtime::system::beneath::{Dir, PathError, by_descriptor};
+use okapifs_runtime::system::copy::xattr;
 use okapifs_runtime::system::side_by_side::each_side_by_side;
 
 /// A pause of ten seconds ends a removal. A snapshot's time is rounded down by up to a second.
@@ -26,9 +29,6 @@ const PAUSE: Duration = Duration::from_secs(9);
 /// The maximum number of snapshots held open. It is more than the history keeps for the last day,
 /// and less than the limit on open files.
 const HELD_MAX: usize = 200;
-
-/// The extended attribute with the number of names that a file from a snapshot has now.
-const PRESENT_LINKS: &str = "user.okapifs.links";
 
 /// The snapshots that show a removed directory, the oldest first.
 pub(super) struct Removal {
@@ -47,8 +47,7 @@ impl Removal {
 
     /// Returns true if the directory still exists under another name.
     pub(super) fn is_move(&self) -> Result<bool, PathError> {
-        let links = self.place.dir.number(self.place.way(self.snapshots.last()), PRESENT_LINKS);
-        Ok(if_shown(links)?.flatten().is_some_and(|links| links > 0))
+        Ok(present_links(&self.place.dir, &self.place.way(self.snapshots.last()))? > 0)
     }
 
     /// Reads the last state. `read` gives the tree in one snapshot, with the directory at `top`.
@@ -89,6 +88,17 @@ impl Removal {
     }
 }
 
+/// Returns the number of names that a file from a snapshot has now, or 0 if that is unknown.
+fn present_links(dir: &Dir, path: &Path) -> Result<u64, PathError> {
+    let read = |file| xattr(&by_descriptor(&file), PRESENT_LINKS_ATTRIBUTE.as_ref());
+    let value = match if_shown(dir.handle(path).and_then(|it| read(it).map_err(dir.error(path)))) {
+        // A mount of the previous release lacks the attribute.
+        Err(error) if error.is(Errno::NODATA) || error.is(Errno::NOTSUP) => None,
+        value => value?,
+    };
+    Ok(value.and_then(|it| String::from_utf8_lossy(&it).parse().ok()).unwrap_or(0))
+}
+
 /// Takes the paths that still exist under another name out of a tree, if they are `wanted`. Returns
 /// their number.
 pub(super) fn leave_out_moved(
@@ -99,7 +109,7 @@ pub(super) fn leave_out_moved(
     let moved = Mutex::new(HashSet::new());
     let nodes = Vec::from_iter(tree.nodes.iter().filter(|(path, _)| wanted(path)));
     each_side_by_side(nodes, |(path, Node { source, stat, .. })| {
-        let links = if_shown(source.dir.number(path, PRESENT_LINKS))?.flatten().unwrap_or(0);
+        let links = present_links(&source.dir, path)?;
         // A file with fewer names than it had has really lost one.
         if links >= if stat.is_dir() { 1 } else { stat.links } {
             moved.lock().insert(path.clone());

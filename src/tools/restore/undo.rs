@@ -86,7 +86,7 @@ impl Undo {
         });
         by_history.or_else(|| {
             self.has_snapshot.then(|| format!(
-                "to undo this, roll back with --snapshot {name}; when you are satisfied, free its space with `okapifs snapshot delete {name} DIR`, where DIR is the mountpoint or the directory of the volume"
+                "to undo this, roll back with --snapshot {name}; when you are satisfied, free its space with `okapifs snapshot delete {name} DIR`, for each volume that has it in `okapifs snapshot list`"
             ))
         })
     }

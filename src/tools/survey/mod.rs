@@ -32,7 +32,7 @@ use okapifs_text::path::quoted;
 use okapifs_text::print;
 
 /// The advice for a backup that lacks the writes of an absent mount.
-pub const WHEN_BACK: &str = "run the command again when it is mounted again, or run `okapifs machine remove` if its machine is gone";
+pub const WHEN_BACK: &str = "run the command again when that mountpoint is mounted again, or run `okapifs machine remove` if its machine is gone";
 
 /// Marks the error of a survey whose snapshot no longer exists.
 #[derive(Debug, thiserror::Error)]
@@ -100,7 +100,9 @@ impl Tree {
             Ok(_) => Ok(decode(&value)?),
             Err(Errno::STALE) => Err(SnapshotGone.into()),
             Err(Errno::NODATA | Errno::NOTSUP) => {
-                bail!("this needs root outside a container: run the command on the host, with sudo")
+                bail!(
+                    "this needs root outside a container: run the command with sudo, on a host whose client has no --root-squash"
+                )
             }
             Err(errno) => Err(anyhow!(
                 "{} cannot be surveyed: {errno}; see `okapifs status`",

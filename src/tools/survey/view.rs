@@ -1,6 +1,6 @@
 //! A tree at one moment, and the paths that its inodes had then.
 //!
-//! Each volume has its own snapshots, in which a nested volume is an empty directory. So a path is
+//! Each volume has its own snapshots, which end at its nested volumes. So a path is
 //! resolved upwards in the snapshot of one volume, and goes on in the snapshot of the next.
 
 use std::collections::{BTreeMap, HashMap};

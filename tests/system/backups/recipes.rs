@@ -64,6 +64,8 @@ pub(super) fn a_nested_volume_is_in_a_snapshot_or_cannot_be_opened() {
         ),
     );
     assert_eq!(shell(&mnt, "cat .snapshot/all/v/f v/.snapshot/all/f"), "old\nnew\n");
+    shell(&mnt, &format!("{OKAPIFS} snapshot create later .; mv v w; echo 3 > w/f"));
+    shell(&mnt, &format!("{OKAPIFS} restore w/f --snapshot later && grep new w/f && mv w v"));
     let error = |path: &str| fs::read_dir(mnt.join(path)).expect_err(path).raw_os_error();
     assert_eq!(error(".snapshot/own/v"), Some(libc::EXDEV));
     shell(&mnt, &format!("{OKAPIFS} snapshot delete all v && {OKAPIFS} volume delete --yes v"));
@@ -74,7 +76,8 @@ pub(super) fn rclone_uploads_nested_volumes_and_fails_on_a_name_that_it_would_sk
     need(&["rclone", "setpriv"]);
     let cluster = Cluster::new(3, 2, 1);
     let (mnt, blocks) = (cluster.mnt(), blocks(&cluster, "rclone"));
-    let make = format!("mkdir photos; {OKAPIFS} volume create photos/v; echo 1 | tee photos/v/a");
+    let make =
+        format!("for v in photos photos/v; do {OKAPIFS} volume create $v; echo 1 > $v/a; done");
     shell(&mnt, &make);
     follow(&cluster, &blocks[0]);
     shell(&mnt, "echo 2 | tee photos/b photos/v/a photos/v/c");

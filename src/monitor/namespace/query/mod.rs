@@ -140,7 +140,11 @@ fn tell(read: &dyn Read, query: &Query, budget: usize) -> Result<Answer, Fail> {
             Answer::Lock(locks::in_the_way(read, *session, request)?)
         }
         Query::Space { ino } => Answer::Space(volumes::space(read, *ino)?),
-        Query::Snapshots { ino } => Answer::Snapshots(snapshots(read, live(read, *ino)?.volume)?),
+        Query::Snapshots { ino } => {
+            let mut all = super::parts::as_shown(read, live(read, *ino)?.volume)?;
+            all.retain(|snapshot| !snapshot.name.starts_with(PART));
+            Answer::Snapshots(all)
+        }
         // Only the leader knows which history is being dropped, and whether servers are deleting.
         Query::Freeing { .. } => Answer::Freeing(false),
         Query::Encrypted => {

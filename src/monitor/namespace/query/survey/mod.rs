@@ -8,10 +8,11 @@ mod sizes;
 
 use std::ops::Range;
 
-use super::{encryption, lies_in, snapshots_and_parts};
+use super::{encryption, lies_in};
 use crate::namespace::fail::{Fail, answered};
 use crate::namespace::inodes::{live, named};
 use crate::namespace::keys::{self, Keyed};
+use crate::namespace::parts;
 use crate::namespace::records::{Dead, Inode, Piece, Volume};
 use crate::namespace::snapshots::stands;
 use crate::namespace::txn::{get, scan};
@@ -116,7 +117,7 @@ pub(super) fn page(
             page.extend(cursor, rows?)
         }
         Survey::Snapshots { dir } => {
-            let all = snapshots_and_parts(read, live(read, dir)?.volume)?;
+            let all = parts::as_shown(read, live(read, dir)?.volume)?;
             page.extend(cursor, all.into_iter().map(|one| (one.id.op.0, Row::Snapshot(one))))
         }
         Survey::Changed { top, from, to } => {
