@@ -13,6 +13,7 @@ use rustix::fs::{XattrFlags, setxattr};
 
 use crate::common::cluster::{Cluster, OKAPIFS, parse_json, send, success, text};
 use crate::common::files::{Random, assert_same, copy, files_below, make_tree};
+use crate::common::mounts::shell;
 use crate::common::runner::{long, tests};
 use crate::common::tools::need;
 use crate::common::wait_for;
@@ -187,14 +188,14 @@ fn a_slowly_removed_tree_is_restored_completely() {
     let find = [".", "-name", "file *.dat"];
     let files = success(Command::new("find").args(find).current_dir(&original));
     let files: Vec<&str> = files.lines().collect();
-    for part in files.chunks(if long() { 1 } else { 12 }) {
-        for file in part {
-            fs::remove_file(mnt.join("tree").join(file)).expect("removed");
-        }
-        // Others write, and the latest snapshot lacks these.
-        fs::write(mnt.join("other"), part[0]).expect("written");
-        shown(&mnt, "other", part[0]);
+    // The removal outlasts two snapshots, and never pauses for ten seconds.
+    let pause = Duration::from_millis(if long() { 4000 } else { 800 });
+    for file in files {
+        fs::remove_file(mnt.join("tree").join(file)).expect("removed");
+        std::thread::sleep(pause);
     }
+    let latest = shell(&mnt, "ls -d .snapshot/2* | tail -1");
+    assert!(files_below(&mnt.join(latest.trim()).join("tree")).len() < files_below(&original).len());
     success(Command::new("rm").arg("-r").arg(mnt.join("tree")));
     let used = used_bytes(&cluster);
     success(Command::new(OKAPIFS).arg("restore").arg(mnt.join("tree")));
