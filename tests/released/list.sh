@@ -5,13 +5,18 @@
 set -euo pipefail
 export LC_ALL=C TZ=UTC
 
+# Runs find, which enters no empty directory. A nested volume that a snapshot does not cover has that size, and cannot be opened.
+walk() {
+    find . \( -type d -size 0c -prune -o -true \) "$@"
+}
+
 # Lists the working directory. The argument is find's format for the inode number.
 list() {
-    find . -printf "$1 %y %m %U:%G %n %s %T+ %C+ %l %p\\0" | sort -z -k 10 | tr '\n\0' '?\n'
-    find . -type f -print0 | sort -z | xargs -0r sha256sum
-    find . -type f -size +1M -printf '%p: %k KiB\n' | sort
+    walk -printf "$1 %y %m %U:%G %n %s %T+ %C+ %l %p\\0" | sort -z -k 10 | tr '\n\0' '?\n'
+    walk -type f -print0 | sort -z | xargs -0r sha256sum
+    walk -type f -size +1M -printf '%p: %k KiB\n' | sort
     command -v getfattr > /dev/null || return 0
-    find . -print0 | sort -z | xargs -0 getfattr -h -d -m '^(user|trusted|security|system)' -e hex
+    walk -print0 | sort -z | xargs -0 getfattr -h -d -m '^(user|trusted|security|system)' -e hex
 }
 
 cd "$1"

@@ -245,7 +245,8 @@ fn nested_volumes_are_included_or_reported() {
     run(0, &home, "mkdir new; mv photos new/moved");
     let said = fails(0, &home, &format!("okapifs restore . --at {at} --rollback"));
     assert!(
-        said.contains("photos: it was a volume") && said.contains("moved: it is a volume"),
+        said.contains("photos: its volume was deleted with its history, or has been moved")
+            && said.contains("moved: it is a volume"),
         "{said}"
     );
     assert_eq!(run(0, &home, "cat f new/moved/new"), "x\nevil\n");
@@ -316,6 +317,7 @@ fn sync_and_restore_save_data_despite_fsync_dir_names() {
         assert_eq!(run(0, &at, "cat d/a d/b"), "good\ngood\n", "after {line}");
     };
     crash_after("mkdir d; echo good | tee d/a d/b; okapifs sync .");
-    run(0, &mnt, "okapifs snapshot create S .; rm -r d; okapifs sync .");
+    // The monitors cannot know that the dead mount had saved everything.
+    run(0, &mnt, "okapifs snapshot create S . --force; rm -r d; okapifs sync .");
     crash_after("okapifs restore d --snapshot S");
 }

@@ -239,7 +239,8 @@ fn named_snapshots_do_not_change_the_history() {
     // The named snapshot shows the first file while it is still empty.
     File::create(mnt.join("0")).expect("created");
     cluster.have_done(&["snapshot", "create", "mine", utf8(&mnt)]);
-    let free = free_bytes(&mnt);
+    // With history, a fiftieth of the capacity is its reserve.
+    let free = free_bytes(&mnt) - 200_000_000 / 50;
     write_files(&mnt, 0..10).expect("written");
     set(&cluster, &mnt, &["--history", "30d"]);
     remove_files(&mnt, 0..10);
@@ -277,6 +278,7 @@ fn snapshots_that_show_a_path_are_deleted() {
     fs::write(&secret, "x").expect("written");
     snapshot("during", &volume);
     snapshot("during", &cluster.mnt());
+    cluster.have_done(&["snapshot", "create", "outer", utf8(&cluster.mnt()), "--no-nested"]);
     set(&cluster, &volume, &["--protect", "1d"]);
     fs::remove_dir_all(volume.join("dir")).expect("removed");
     snapshot("after", &volume);
@@ -292,5 +294,6 @@ fn snapshots_that_show_a_path_are_deleted() {
     cluster.have_done(&["volume", "unprotect", utf8(&volume), "--yes"]);
     cluster.have_done(&delete);
     assert_eq!(snapshot_names(&cluster, "/v"), ["before", "after"]);
-    assert!(snapshot_names(&cluster, "/").contains(&"during".to_owned()));
+    let outer = snapshot_names(&cluster, "/");
+    assert!(outer.contains(&"outer".to_owned()) && !outer.contains(&"during".to_owned()));
 }
