@@ -68,7 +68,9 @@ fn label(root: &Path, disk: &Path) -> Drive {
         text(disk.join("device/vpd_pg80"), VPD_HEADER_BYTES),
     ];
     let first = |all: &[Option<String>]| all.iter().flatten().find(|it| !it.is_empty()).cloned();
-    Drive { model: first(&models), serial: first(&serials) }.into_plain_text()
+    // An enclosure that passes no ATA commands on gives its own number to all of its disks.
+    let serial = first(&serials).filter(|_| property("E:ID_BUS=") != Some("usb"));
+    Drive { model: first(&models), serial }.into_plain_text()
 }
 
 #[cfg(test)]
@@ -90,6 +92,8 @@ mod tests {
             ("sda/sda1/partition", "1"),
             ("sda/sda2/partition", "2"),
             ("run/udev/data/b8:0", "E:ID_MODEL=WDC_WD40EFRX-68N32N0\nE:ID_SERIAL_SHORT=WD-1\n"),
+            ("sdc/dev", "8:32\n"),
+            ("run/udev/data/b8:32", "E:ID_BUS=usb\nE:ID_MODEL=Red\nE:ID_SERIAL_SHORT=0000\n"),
             ("sdb/device/model", "ST4000VN008     \n"),
             ("sdb/device/vpd_pg80", "\0?\0$   ZDH1\0"),
             ("nvme0n1/device/model", "Samsung SSD 980   \n"),
@@ -117,6 +121,7 @@ mod tests {
             ("dm-1", Some("WDC WD40EFRX-68N32N0"), Some("WD-1")),
             ("sdb", Some("ST4000VN008"), Some("ZDH1")),
             ("nvme0n1", Some("Samsung SSD 980"), Some("S64A")),
+            ("sdc", Some("Red"), None),
             ("vda", None, Some("volume-7")),
             ("vdb", None, None),
             ("vdc", None, Some(&*cleaned)),
