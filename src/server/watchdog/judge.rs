@@ -3,7 +3,8 @@
 //! | evidence | verdict | withdrawn by |
 //! |---|---|---|
 //! | a probe can neither read nor write | dead | one probe that can |
-//! | a probe gets no answer for 15 s | dead | the same, or a finished write |
+//! | a probe gets no answer for 15 s | failing | an answer |
+//! | a probe gets no answer for 40 s | dead | one probe that can read or write, or a finished write |
 //! | most reads of a probe fail | failing | three good probes in a row |
 //! | a note waits for 10 s, and no write finishes | failing | a write that takes less time |
 //!
@@ -22,7 +23,9 @@ use crate::store::{Activity, DiskState};
 pub(super) const TICK: Duration = Duration::from_secs(1);
 /// The time between two probes of a disk that has no errors.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
+const PROBE_OVERDUE: Duration = Duration::from_secs(15);
+/// Linux waits 30 s before it resets a disk and repeats a command.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(40);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeouts are this many times as long while reads are being served.
 const BUSY_FACTOR: u32 = 3;
@@ -103,9 +106,10 @@ impl Judge {
     }
 
     pub(super) fn verdict(&self) -> DiskVerdict {
+        let is_overdue = self.probe_wait.is_some_and(|wait| wait >= PROBE_OVERDUE);
         let state = if self.is_dead {
             DiskState::Dead
-        } else if self.probes_owed > 0 || self.is_slow {
+        } else if self.probes_owed > 0 || self.is_slow || is_overdue {
             DiskState::Failing
         } else {
             DiskState::Working
@@ -158,6 +162,7 @@ mod tests {
     fn a_hung_disk_is_dead_until_a_probe_succeeds() {
         let judge = &mut Judge::default();
         assert_eq!(pass(judge, 24, false, |_| {}), Working);
+        assert_eq!(pass(judge, 25, false, |_| {}), Failing, "Linux may yet repeat the command");
         assert_eq!(pass(judge, 1, false, |_| {}), Dead);
         assert_eq!(pass(judge, 1, false, |it| it.samples += 1), Dead, "the read may have failed");
         judge.probed(Working);
@@ -171,7 +176,7 @@ mod tests {
             assert_eq!(pass(judge, 29, true, |it| it.reads += 1), Working);
             assert_eq!(pass(judge, 1, true, |it| it.writes += 1), Working);
         }
-        assert_eq!(pass(judge, 46, true, |it| it.reads += 1), Dead, "cached reads prove nothing");
+        assert_eq!(pass(judge, 121, true, |it| it.reads += 1), Dead, "cached reads prove nothing");
     }
 
     #[test]
