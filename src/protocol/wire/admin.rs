@@ -404,6 +404,14 @@ impl Losses {
     }
 }
 
+/// Explains why the machine of these monitors cannot stop.
+pub fn without_majority(monitors: &[String]) -> String {
+    format!(
+        "nothing would work while the machine is off, because {} would be down too, leaving no majority of the monitors: `okapifs status` says which other machine is down, full or in maintenance, or which monitors to add",
+        listed(monitors)
+    )
+}
+
 /// Formats a count with its noun: `1 stripe`, `2 stripes`.
 pub fn counted(count: u64, thing: &str) -> String {
     format!("{count} {thing}{}", if count == 1 { "" } else { "s" })

@@ -9,7 +9,7 @@ use super::fleet::Fleet;
 use super::forecast::{Forecast, Work};
 use okapifs_protocol::types::{Health, ServerChanges, ServerDuty, ServerState, Width};
 use okapifs_protocol::wire::admin::{
-    Request, SERVER_MAINTENANCE, ServerStatus, Status, reason_key,
+    Request, SERVER_MAINTENANCE, ServerStatus, Status, reason_key, without_majority,
 };
 
 #[derive(Default)]
@@ -60,6 +60,10 @@ pub async fn assign(
     };
     if duty == ServerDuty::Drain {
         warnings.extend(why_draining_waits(&admin.status().await?, names));
+    }
+    if duty == ServerDuty::Maintenance {
+        let needed = admin.outlook(names).await?.monitors_beside;
+        warnings.extend((!needed.is_empty()).then(|| without_majority(&needed)));
     }
     let warning = (!warnings.is_empty()).then(|| warnings.join("\n"));
     Ok(Assigned { sentences: names.iter().map(sentence).collect(), notes, warning })

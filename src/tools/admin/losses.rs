@@ -10,7 +10,7 @@ use okapifs_protocol::types::space::reboot_grace;
 use okapifs_protocol::types::{Ino, ServerDuty};
 use okapifs_protocol::wire::admin::{
     Losses, MONITORS_FULL, NEXT_REASON, Request, Response, SERVERS_FULL, counted, listed,
-    reason_kind,
+    reason_kind, without_majority,
 };
 use okapifs_text::print;
 
@@ -86,12 +86,9 @@ impl LossReport {
     /// Objects if the monitors would lose their majority. The user is probably about to restart a
     /// machine, which stops more than its servers.
     fn machines_objection(&self) -> Option<String> {
-        (!self.monitors_beside.is_empty()).then(|| {
-            format!(
-                "nothing would work while the machine is off, because {} would be down too, leaving no majority of the monitors: `okapifs status` says which monitors to start or add; or stop only the server",
-                listed(&self.monitors_beside)
-            )
-        })
+        let needed = &self.monitors_beside;
+        (!needed.is_empty())
+            .then(|| format!("{}; or stop only the server", without_majority(needed)))
     }
 
     pub fn explain(&self) {

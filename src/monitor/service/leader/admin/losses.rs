@@ -286,7 +286,10 @@ impl Leadership {
                 return Ok(Some(why));
             }
         }
-        Ok(None)
+        if changes.duty != Some(ServerDuty::Maintenance) {
+            return Ok(None);
+        }
+        Ok(health::objection_to_maintenance(&self.snapshot("").await?, name))
     }
 }
 

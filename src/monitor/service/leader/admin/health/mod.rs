@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use disks::disk_label;
 pub(crate) use history::{Dropped, is_recent_drop};
-pub(crate) use monitors::{needed_beside, to_spare};
+pub(crate) use monitors::{needed_beside, objection_to_maintenance, to_spare};
 
 use crate::namespace::records::Recovery;
 use crate::service::leader::state::rebuild::{Shortfall, Stall};

@@ -1,8 +1,8 @@
 //! Reports monitors that are missing or badly placed, and where a new one should run.
 
-use super::{Reason, SILENCE_ADVICE, Snapshot, on_machine};
-use okapifs_protocol::types::{DiskRoom, MonitorRole, ServerState};
-use okapifs_protocol::wire::admin::{MonitorStatus, any_of, listed};
+use super::{Reason, SILENCE_ADVICE, Server, Snapshot, on_machine};
+use okapifs_protocol::types::{DiskRoom, MonitorRole, ServerDuty, ServerState};
+use okapifs_protocol::wire::admin::{MonitorStatus, any_of, listed, without_majority};
 use okapifs_protocol::wire::machines::Machine;
 
 /// A learner that lags by at most this many log entries can vote within a moment.
@@ -122,9 +122,40 @@ pub(crate) fn needed_beside(snapshot: &Snapshot, servers: &[String]) -> Vec<Stri
             snapshot.servers.iter().filter(|it| it.failing_paths.contains_key(&monitor.id));
         !unreached.any(|server| has_vote(&server.status.name))
     };
-    let votes_left = elsewhere.iter().filter(is_connected).count();
+    // If the monitors lack space already, only a monitor that stores nothing makes it worse.
+    let has_room = |monitor: &&&MonitorStatus| match monitor.room {
+        DiskRoom::Enough => true,
+        DiskRoom::Reserve => snapshot.monitors_lack_room,
+        DiskRoom::Full => false,
+    };
+    let stays = |monitor: &&&MonitorStatus| {
+        !remaining.iter().any(|it| it.has_member(&monitor.name) && may_stop(snapshot, it, None))
+    };
+    let votes_left = elsewhere.iter().filter(is_connected).filter(has_room).filter(stays).count();
     let needed = here.into_iter().filter(|_| votes_left <= all / 2);
     needed.map(|monitor| monitor.name.clone()).collect()
+}
+
+/// Returns true if all servers of a machine are in maintenance, once the server `next` is too.
+fn may_stop(snapshot: &Snapshot, machine: &Machine<'_>, next: Option<&str>) -> bool {
+    let is_announced = |server: &Server| {
+        server.status.duty == ServerDuty::Maintenance
+            || server.is_stop_announced
+            || next == Some(&server.status.name)
+    };
+    let is_own = |server: &&Server| machine.servers.iter().any(|it| it.id == server.status.id);
+    !machine.servers.is_empty() && snapshot.servers.iter().filter(is_own).all(is_announced)
+}
+
+/// Returns why a server must not go into maintenance, if that would let its machine stop while the
+/// quorum depends on it. A machine with half of the votes is always needed, so waiting cannot help.
+pub(crate) fn objection_to_maintenance(snapshot: &Snapshot, server: &str) -> Option<String> {
+    let machines = snapshot.serving_machines();
+    let machine = machines.iter().find(|it| it.has_member(server))?;
+    let needed = needed_beside(snapshot, &[server.to_owned()]);
+    let is_passing = 2 * machine.voters().count() < votes_of(&snapshot.monitors).count();
+    (is_passing && !needed.is_empty() && may_stop(snapshot, machine, Some(server)))
+        .then(|| format!("{} must not be stopped: {}", machine.name, without_majority(&needed)))
 }
 
 /// Warns if losing one machine, or one more monitor, would stop the cluster. A single-machine

@@ -1,7 +1,7 @@
 //! Table-driven tests of the health report, for single problems and for pairs of problems.
 
 use super::*;
-use okapifs_protocol::types::{MonitorRole, VolumeId, VolumePolicy, Width};
+use okapifs_protocol::types::{DiskRoom, MonitorRole, VolumeId, VolumePolicy, Width};
 use okapifs_protocol::wire::machines::samples;
 use okapifs_protocol::wire::scan::{ScanProgress, ScanStage};
 use okapifs_protocol::wire::servers::{Description, Drive};
@@ -490,6 +490,23 @@ fn a_machine_is_needed_while_the_other_two_cannot_reach_each_other() {
     now.servers[2].failing_paths.insert(MonitorId(9), "no answer".to_owned());
     let is_needed = |name: &str| !needed_beside(&now, &[name.to_owned()]).is_empty();
     assert_eq!(["a", "b", "c"].map(is_needed), [true, false, false]);
+}
+
+#[test]
+fn a_voter_that_may_stop_or_lacks_space_is_not_counted_on() {
+    let changes: [fn(&mut Snapshot); 3] = [
+        |now| now.servers[2].status.duty = ServerDuty::Maintenance,
+        |now| now.monitors[2].room = DiskRoom::Reserve,
+        |now| now.monitors[2].room = DiskRoom::Full,
+    ];
+    assert_eq!(objection_to_maintenance(&well(), "a"), None);
+    for change in changes {
+        let mut now = well();
+        change(&mut now);
+        assert_eq!(needed_beside(&now, &["a".to_owned()]), ["monitor-a"]);
+        assert!(objection_to_maintenance(&now, "a").is_some_and(|why| why.starts_with("host1 ")));
+        assert_eq!(objection_to_maintenance(&now, "c"), None);
+    }
 }
 
 #[test]
