@@ -182,6 +182,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
                 ask(&change.path, cluster, &Request::SetVolume { directory, changes })?;
                 explain_lent(&change.path, directory, cluster)?;
             }
+            explain_width(change, directory, cluster)?;
             forecast.print();
             set_history(change, directory, cluster)?;
             protect(change, directory, cluster)?;
@@ -245,7 +246,36 @@ fn create(change: &Change, sealing: Option<Sealing>, cluster: Option<&str>) -> a
     let directory = created?;
     print::line(format_args!("created the volume {}", path.display()));
     explain_lent(path, directory, cluster)?;
+    explain_width(change, directory, cluster)?;
     protect(change, directory, cluster).context("the volume was created, but --protect failed")
+}
+
+/// After a change of the width, says what is really stored, and which nested volumes keep theirs.
+fn explain_width(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow::Result<()> {
+    if change.data.is_none() && change.parity.is_none() {
+        return Ok(());
+    }
+    let all = admin::run(&find::cluster_of(&change.path, cluster)?, Volume::all)?;
+    let Some(own) = all.iter().find(|it| it.status.id == VolumeId::of(directory)) else {
+        return Ok(());
+    };
+    if let Some(stored) = own.narrowed {
+        print::note(format_args!(
+            "new stripes are {stored} and take {:.2} times the size of their data, because each shard needs its own failure domain: add machines to get the full width",
+            stored.total() as f64 / f64::from(stored.data)
+        ));
+    }
+    let width = |volume: &Volume| (volume.status.data, volume.status.parity);
+    let nested = all.iter().filter(|it| Path::new(&it.status.path).starts_with(&own.status.path));
+    let others = nested.filter(|it| width(it) != width(own));
+    let others = Vec::from_iter(others.map(|it| format!("{} ({})", it.status.path, it.stripes())));
+    if !others.is_empty() {
+        print::note(format_args!(
+            "nested volumes keep their own width: run the command for {} too, if they should follow",
+            listed(&others)
+        ));
+    }
+    Ok(())
 }
 
 /// Explains the consequences if a volume is stored on lent servers.
@@ -460,7 +490,7 @@ fn rows(volumes: &[Volume]) -> Vec<Vec<String>> {
         };
         vec![
             volume.path.clone(),
-            format!("{}+{}", volume.data, volume.parity),
+            listed.stripes(),
             volume.min_copies.to_string(),
             volume.class.clone().unwrap_or_else(|| "any".to_owned()),
             print::bytes(volume.used_bytes),

@@ -6,11 +6,12 @@ use std::process::{Command, Output};
 
 use crate::common::cluster::{Cluster, OKAPIFS, success, text};
 use crate::common::mounts::shell;
-use crate::common::nodes::SLOW;
+use crate::common::nodes::{Machines, SLOW};
 use crate::common::runner::tests;
 use crate::common::wait_for;
 
 tests![
+    a_removal_that_cannot_finish_changes_nothing_and_its_advice_works,
     a_removed_machine_saves_its_closed_files_first,
     a_stolen_machine_loses_its_tokens_and_its_lent_server,
     a_lender_and_an_absent_disk_return_under_a_new_authority,
@@ -54,6 +55,27 @@ fn lend(cluster: &Cluster) {
             Command::new(OKAPIFS).args(create.split(' ')).arg(cluster.mnt().join("v")).output();
         created.expect("run").status.success().then_some(())
     });
+}
+
+fn a_removal_that_cannot_finish_changes_nothing_and_its_advice_works() {
+    let mut machines = Machines::new(600);
+    machines.init();
+    for _ in 2..=4 {
+        machines.join(&machines.token(&[]), &[]);
+    }
+    machines.wait_for(1, &["monitor-1", "monitor-host2", "monitor-host3"], 4);
+    let mnt = machines.mount(1);
+    let set =
+        |data| ["volume", "set", mnt.to_str().expect("UTF-8"), "--data", data, "--parity", "2"];
+    machines.have_done(1, &set("2"));
+    shell(&mnt, "head -c 2M /dev/urandom > file; sync file");
+
+    let remove = ["machine", "remove", "host4", "--yes"];
+    let (is_done, said) = machines.run(1, &remove);
+    assert!(!is_done && said.contains("MOUNT/ --data 1 --parity 2"), "{said}");
+    assert!(!machines.status(1).expect("it answers")["servers"].to_string().contains("drain"));
+    machines.have_done(1, &set("1"));
+    machines.have_done(1, &remove);
 }
 
 fn a_removed_machine_saves_its_closed_files_first() {

@@ -195,7 +195,9 @@ fn a_slowly_removed_tree_is_restored_completely() {
         std::thread::sleep(pause);
     }
     let latest = shell(&mnt, "ls -d .snapshot/2* | tail -1");
-    assert!(files_below(&mnt.join(latest.trim()).join("tree")).len() < files_below(&original).len());
+    assert!(
+        files_below(&mnt.join(latest.trim()).join("tree")).len() < files_below(&original).len()
+    );
     success(Command::new("rm").arg("-r").arg(mnt.join("tree")));
     let used = used_bytes(&cluster);
     success(Command::new(OKAPIFS).arg("restore").arg(mnt.join("tree")));

@@ -23,6 +23,7 @@ const SOON: Duration = Duration::from_secs(20);
 tests![
     old_data_is_at_risk_until_it_has_the_raised_parity,
     each_volume_has_its_width,
+    a_new_width_is_reported_as_it_is_stored,
     data_lie_on_servers_of_the_volume_s_class,
     nothing_crosses_the_border,
     write_says_that_the_quota_is_used_up: Quick,
@@ -68,6 +69,16 @@ fn statfs(path: &Path) -> (u64, u64, u64, u64) {
 
 fn is_over_quota(error: &io::Error) -> bool {
     error.raw_os_error() == Some(libc::EDQUOT)
+}
+
+fn a_new_width_is_reported_as_it_is_stored() {
+    let cluster = Cluster::new(3, 2, 1);
+    let said = shell(
+        &cluster.mnt(),
+        &format!("{OKAPIFS} volume create home; {OKAPIFS} volume set . --data 4 --parity 2 2>&1"),
+    );
+    assert!(said.contains("new stripes are 1+2") && said.contains("/home (2+1)"), "{said}");
+    assert!(text(&cluster.okapifs(&["volume", "list"])).contains("4+2, stored as 1+2"));
 }
 
 fn each_volume_has_its_width() {

@@ -1,9 +1,11 @@
 //! The data for volume listings: each volume's settings and remaining capacity.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::{Admin, payload};
-use okapifs_protocol::types::Sealing;
+use okapifs_protocol::types::{PlacementMap, Sealing, ServerDuty, ServerId, VolumeId, Width};
 use okapifs_protocol::wire::admin::{VolumeOutlook, VolumeStatus, counted};
 use okapifs_protocol::wire::claims;
 use okapifs_protocol::wire::retention::{Protection, Weakening, time_left};
@@ -16,6 +18,22 @@ pub struct Volume {
     pub protection: Option<Protection>,
     /// The `NAMESPACE/NAME` of its claim in Kubernetes.
     pub claim: Option<String>,
+    /// The width of its large new stripes, if the failure domains are too few for its own width.
+    pub narrowed: Option<Width>,
+}
+
+/// Returns the width of a volume's large new stripes, once all servers are up that are not being
+/// drained or in `without`. Returns `None` if that leaves too few.
+pub(super) fn stored_width(
+    map: &PlacementMap,
+    id: VolumeId,
+    without: &[ServerId],
+) -> Option<Width> {
+    let volume = map.volume(id)?;
+    let taking = map.servers.iter().filter(|it| {
+        it.duty != ServerDuty::Drain && volume.class.takes(it.class) && !without.contains(&it.id)
+    });
+    volume.stripe_width(BTreeSet::from_iter(taking.map(|it| &it.domain)).len(), u32::MAX)
 }
 
 impl Volume {
@@ -25,9 +43,12 @@ impl Volume {
         let of = |id| outlooks.iter().find(|outlook| outlook.id == id).cloned();
         let protections = admin.protections().await?;
         let names = payload!(admin.claims(claims::Request::Names).await?, claims::Response::Names)?;
+        let map = admin.placement().await?;
         let listed = |status: VolumeStatus| {
             let protection = protections.iter().find(|one| one.volume == status.id).cloned();
+            let own = Width { data: status.data, parity: status.parity };
             Self {
+                narrowed: stored_width(&map, status.id, &[]).filter(|stored| *stored != own),
                 outlook: of(status.id),
                 protection,
                 claim: names.get(&status.id).cloned(),
@@ -73,6 +94,12 @@ impl Volume {
         let pending =
             pending.map(|(change, left_s)| format!("; {change} in {}", time_left(*left_s)));
         std::iter::once(counted(protection.days.into(), "day")).chain(pending).collect()
+    }
+
+    /// Returns its width, and the narrower one that is stored.
+    pub fn stripes(&self) -> String {
+        let stored = self.narrowed.map(|stored| format!(", stored as {stored}"));
+        format!("{}+{}{}", self.status.data, self.status.parity, stored.unwrap_or_default())
     }
 
     pub fn sealing(&self) -> Option<Sealing> {
