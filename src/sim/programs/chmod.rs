@@ -38,7 +38,7 @@ use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, VolumeId};
 use okapifs_protocol::wire::admin::{Request, Response};
 use okapifs_protocol::wire::mutations::RenameMode;
 use okapifs_runtime::random::Random;
-use okapifs_runtime::sim::SeededRandom;
+use okapifs_runtime::sim::{SeededRandom, world};
 
 const FILES: usize = 4;
 const FIRST_MODE: u16 = 0o777;
@@ -190,8 +190,14 @@ impl<'a> Chmod<'a> {
         // The file may have been lost with its session.
         let what = format!("give {ino} to {uid:?}");
         predicted[0] = self.history.call(mount, what, &[Errno::Stale], chown).await.1?.ok()?;
-        let synced = self.call(mount, "sync", |fs| async move { fs.sync_all().await }).await;
-        synced.filter(|(Span { by, follows_loss, .. }, ())| *by == owner || !follows_loss)?;
+        // A sync also reports the mapped pages of another program, if a fault gets them parked.
+        let patches =
+            world::get().marks.count("a page becomes a patch", &mount.process.machine.name);
+        let may_park = patches > 0 && self.history.cluster.last_fault.lock().is_some();
+        let (sync, expected) = (|fs: Arc<Fs>| async move { fs.sync_all().await }, [Errno::Io]);
+        let (Span { by, follows_loss, .. }, synced) =
+            self.history.call(mount, "sync", if may_park { &expected } else { &[] }, sync).await;
+        synced?.ok().filter(|()| by == owner || !follows_loss)?;
         self.check_quota();
         for attr in &predicted {
             let shown = stored(self.history.cluster, attr.ino).map(|stored| {
