@@ -32,7 +32,12 @@ fn blames_disk(status: &Status) -> bool {
 
 async fn wait_until_dead(cluster: &Cluster) {
     let is_dead = |status: &Status| state(status) == ServerState::Down && blames_disk(status);
-    timeout(MINUTE, wait_for_status(cluster, "the disk is dead", is_dead)).await.unwrap();
+    let verdicts = async {
+        timeout(MINUTE, wait_for_status(cluster, "the disk is named", blames_disk)).await.unwrap();
+        wait_for_status(cluster, "the disk is dead", is_dead).await;
+    };
+    // Both bounds are in docs/reference/guarantees.md.
+    timeout(MINUTE + Duration::from_secs(15), verdicts).await.unwrap();
 }
 
 #[test]

@@ -72,6 +72,10 @@ fn history_gives_way_to_accepted_data_if_the_server_stays_away() {
     scenario(SHAPE, async |cluster| {
         // The history keeps such a young file for less time than the real grace.
         scale::shrink();
+        // On these disks, the file does not fit in the history's reserve.
+        for name in cluster.shape.main_servers() {
+            cluster.host(&name).machine.disk(&cluster.dir.of(&name)).resize(16 << 20);
+        }
         let files = prepare(cluster).await;
         let file = files.open("new").await.unwrap();
         files.write_at(file, 0, &vec![1; MIB / 4]).await.unwrap();
