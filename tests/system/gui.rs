@@ -1,14 +1,16 @@
 //! Tests of the web UI in a real browser. Each test starts a cluster and runs one of the scenarios
 //! in `tests/gui/`.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::cluster::{Cluster, OKAPIFS, success};
+use crate::common::cluster::{Cluster, OKAPIFS, need_fuse, success};
+use crate::common::disks::SmallDisk;
 use crate::common::runner::{long, skip, tests};
 use crate::common::tools::need;
+use okapifs_runtime::system::copy::overwrite;
 
 tests![
     the_overview_follows_the_clusters_health,
@@ -22,7 +24,28 @@ tests![
     root_sees_folder_sizes_and_mirrors,
     names_contents_and_other_pages_run_nothing,
     a_node_may_do_without,
+    an_upload_in_place_that_does_not_fit_keeps_the_old_content,
 ];
+
+/// A file with hard links or another owner cannot be replaced by a rename.
+fn an_upload_in_place_that_does_not_fit_keeps_the_old_content() {
+    need_fuse();
+    let scratch = tempfile::tempdir().expect("temporary directory");
+    let [dir, upload, file] = ["disk", "upload", "disk/file"].map(|it| scratch.path().join(it));
+    fs::create_dir(&dir).expect("made");
+    let _disk = SmallDisk::under(&dir, 1);
+    fs::write(&file, "old content").expect("written");
+    let replace = |new: &[u8]| {
+        fs::write(&upload, new).expect("written");
+        let to = File::options().write(true).open(&file).expect("opened");
+        let outcome = overwrite(&File::open(&upload).expect("opened"), &to);
+        (outcome.is_ok(), fs::read(&file).expect("read"))
+    };
+    assert_eq!(replace(&vec![1; 2 << 20]), (false, b"old content".to_vec()));
+    for new in [vec![2; 10_000], b"short".to_vec()] {
+        assert_eq!(replace(&new), (true, new));
+    }
+}
 
 fn the_overview_follows_the_clusters_health() {
     play("health.js");

@@ -75,7 +75,11 @@ fn a_removal_that_cannot_finish_changes_nothing_and_its_advice_works() {
     assert!(!is_done && said.contains("MOUNT/ --data 1 --parity 2"), "{said}");
     assert!(!machines.status(1).expect("it answers")["servers"].to_string().contains("drain"));
     machines.have_done(1, &set("1"));
+    let copy = machines.scratch().join("copy");
+    machines.mirror(4, &machines.mount(4), &copy, &["--every", "1d"]);
     machines.have_done(1, &remove);
+    // Its backup must not end unnoticed.
+    machines.wait_until_said(1, "copy --every 1d");
 }
 
 fn a_removed_machine_saves_its_closed_files_first() {

@@ -19,6 +19,17 @@ fn record(id: u32, base: &str) -> Action {
 }
 
 #[test]
+fn a_failing_mirror_is_overdue_after_two_runs_or_after_one_if_it_is_daily() {
+    let Action::RecordMirror { mirror, .. } = record(1, "_base") else { unreachable!() };
+    let is_overdue = |every_s, has_failed: bool, now| {
+        let trouble = has_failed.then(|| "no disk".to_owned());
+        Mirror { every_s, trouble, copied: Some(0), ..mirror.clone() }.is_overdue(now)
+    };
+    assert!(!is_overdue(3600, false, 7000) && !is_overdue(3600, true, 3610));
+    assert!(is_overdue(3600, true, 3910) && is_overdue(86_400, true, 86_410));
+}
+
+#[test]
 fn thinning_spares_a_temporary_snapshot_that_is_new_or_read_or_a_base() {
     let mut world = World::with_history();
     for action in [temporary("_base"), temporary("_diff"), record(1, "_base")] {
