@@ -6,7 +6,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use futures::future::{OptionFuture, join3};
 use serde::{Deserialize, Serialize};
 use tokio::time::{advance, sleep};
@@ -19,13 +19,14 @@ use super::faults::{Fault, Kind};
 use super::files::{Files, content};
 use super::setup::VolumeSetup;
 use okapifs_protocol::types::limits::SNAPDIR;
-use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::types::{DiskRoom, Errno, Ino};
 use okapifs_protocol::wire::admin::Request;
+use okapifs_runtime::disk::Disk;
 use okapifs_runtime::random::Random;
 use okapifs_runtime::sim::SeededRandom;
 
 /// Enough files that a short monitor would gain by dropping them.
-const DELETED_FILES: usize = 200;
+const DELETED_FILES: usize = 800;
 const FILE_BYTES: usize = 100;
 
 /// A monitor believes a date after an hour without a step.
@@ -125,13 +126,20 @@ impl Event {
             }
             Self::TightMonitor { tight, reboots } => {
                 let disk = cluster.host(tight).machine.disk(&cluster.dir.of(tight));
-                let space = disk.true_usage().1;
-                let used = space.total_bytes - space.free_bytes;
-                // The reserve is an eighth of a small disk.
-                disk.resize(used + used / 10);
-                sleep(Duration::from_secs(5)).await;
+                let capacity = disk.true_usage().1.total_bytes;
+                // The reserve is an eighth of a small disk, and another program leaves a tenth.
+                let taken =
+                    disk.create_new("other").and_then(|it| it.write(0, &vec![1; 900 << 10]));
+                or_fail("filling a disk", taken.map_err(anyhow::Error::from));
+                disk.resize(1000 << 10);
+                eventually(Checker::Liveness, async || {
+                    let mut monitors = cluster.admin.status().await?.monitors.into_iter();
+                    ensure!(monitors.any(|it| it.room != DiskRoom::Enough), "{tight} has space");
+                    Ok(())
+                })
+                .await;
                 Fault::new(Kind::Kill, &[reboots]).during(cluster, sleep(THINNING_TIME)).await;
-                disk.resize(space.total_bytes);
+                disk.resize(capacity);
             }
         }
     }
