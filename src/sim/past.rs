@@ -132,17 +132,24 @@ impl Event {
                     disk.create_new("other").and_then(|it| it.write(0, &vec![1; 900 << 10]));
                 or_fail("filling a disk", taken.map_err(anyhow::Error::from));
                 disk.resize(1000 << 10);
-                eventually(Checker::Liveness, async || {
-                    let mut monitors = cluster.admin.status().await?.monitors.into_iter();
-                    ensure!(monitors.any(|it| it.room != DiskRoom::Enough), "{tight} has space");
-                    Ok(())
-                })
-                .await;
+                wait_for_tight_monitors(cluster, 1).await;
                 Fault::new(Kind::Kill, &[reboots]).during(cluster, sleep(THINNING_TIME)).await;
                 disk.resize(capacity);
+                wait_for_tight_monitors(cluster, 0).await;
             }
         }
     }
+}
+
+/// Waits until the leader knows of this many monitors that lack space, and takes changes.
+async fn wait_for_tight_monitors(cluster: &Cluster, count: usize) {
+    eventually(Checker::Liveness, async || {
+        let monitors = cluster.admin.status().await?.monitors;
+        let tight = monitors.iter().filter(|it| it.room != DiskRoom::Enough).count();
+        ensure!(tight == count, "{tight} monitors lack space");
+        Ok(Files::on(cluster, 1).write_synced(&format!("probe-{count}"), b"text").await?)
+    })
+    .await;
 }
 
 /// Returns the name of an automatic snapshot of the volume `kept`, whose files have been deleted.
