@@ -182,18 +182,22 @@ fn a_slowly_removed_tree_is_restored_completely() {
     let mnt = cluster.mnt();
     let original = cluster.scratch().join("original");
     make_tree(&original, 30, 1, 17);
+    // `wait_for` asks at most twenty times a second, so these files last for all of its time.
+    let rounds = if long() { 12 } else { 2 };
+    shell(&original, &format!("seq -f 'file 0.%g.dat' {} | xargs -d '\\n' touch", rounds * 600));
     copy(&original, &mnt.join("tree"));
     fs::write(mnt.join("other"), "whole").expect("written");
     shown(&mnt, "other", "whole");
     let find = [".", "-name", "file *.dat"];
     let files = success(Command::new("find").args(find).current_dir(&original));
-    let files: Vec<&str> = files.lines().collect();
-    // The removal outlasts two snapshots, and never pauses for ten seconds.
-    let pause = Duration::from_millis(if long() { 4000 } else { 800 });
-    for file in files {
-        fs::remove_file(mnt.join("tree").join(file)).expect("removed");
-        std::thread::sleep(pause);
-    }
+    let (mut files, snapshots) =
+        (files.lines(), || mnt.join(".snapshot").read_dir().expect("listed").count());
+    let before = snapshots();
+    wait_for("more snapshots see the removal", Duration::from_secs(30 * rounds as u64), || {
+        fs::remove_file(mnt.join("tree").join(files.next().expect("a file is left")))
+            .expect("removed");
+        (snapshots() >= before + rounds).then_some(())
+    });
     let latest = shell(&mnt, "ls -d .snapshot/2* | tail -1");
     assert!(
         files_below(&mnt.join(latest.trim()).join("tree")).len() < files_below(&original).len()
