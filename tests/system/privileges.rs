@@ -1,22 +1,21 @@
-//! Tests that nobody gets powers or secrets by default.
+//! Tests that the defaults give no user extra permissions or access to secrets.
 
-use std::process::Command;
 use std::time::Duration;
 
-use crate::common::cluster::{Cluster, OKAPIFS, success, text};
+use crate::common::cluster::{Cluster, text};
 use crate::common::mounts::{shell, shell_as};
 use crate::common::runner::tests;
 use crate::common::tools::need;
 use crate::common::wait_for;
 
 tests![
-    a_squashed_root_has_only_the_permissions_of_nobody,
+    a_squashed_root_has_only_the_permissions_of_user_65534,
     the_first_key_needs_consent_if_one_disk_holds_all_of_it,
     status_names_a_server_whose_key_all_users_can_read,
     only_those_who_could_delete_a_file_read_it_in_the_history,
 ];
 
-fn a_squashed_root_has_only_the_permissions_of_nobody() {
+fn a_squashed_root_has_only_the_permissions_of_user_65534() {
     need(&["setpriv", "setfacl", "getfattr"]);
     let mut cluster = Cluster::new(3, 2, 1);
     shell(
@@ -25,13 +24,7 @@ fn a_squashed_root_has_only_the_permissions_of_nobody() {
         chmod 600 acl secret; setfacl -m u:65534:r acl; ln -s target closed/link; mkdir -m 777 shared; mkdir -m 755 shared/d; chown -R 1501 *
         install -m 4777 open suid",
     );
-    let token = cluster.okapifs(&["token", "new", "--role", "client", "--root-squash"]).stdout;
-    let token = String::from_utf8(token).expect("text");
-    let token = token.split_whitespace().max_by_key(|word| word.len()).expect("a token");
-    let address = cluster.status()["monitors"][0]["address"].as_str().expect("text").to_owned();
-    let config = cluster.scratch().join("guest").display().to_string();
-    success(Command::new(OKAPIFS).args(["join", &address, token, "--dir", &config]));
-    let guest = cluster.mount_as(&config, &format!("{address}:/"));
+    let (_, guest) = cluster.join_guest(&["--root-squash"], "/");
 
     // The owner fills the kernel's caches first.
     assert!(shell_as(1501, &[1501], &guest, "ls closed/f; cat closed/f secret").status.success());

@@ -32,7 +32,7 @@ const SOON: Duration = Duration::from_secs(30);
 const FACTS: &str = "find . -printf '%p %y %m %U %G %n %T@ %l\\n' | sort
     find . -type f -exec md5sum {} + | sort; find . | sort | xargs -d '\\n' getfattr -h -d -m -";
 
-fn cluster() -> (Cluster, PathBuf) {
+pub(crate) fn cluster() -> (Cluster, PathBuf) {
     need(&["setpriv", "setfacl", "getfattr"]);
     let cluster = Cluster::new(3, 2, 1);
     shell(cluster.scratch(), "chmod 755 .");
@@ -41,14 +41,14 @@ fn cluster() -> (Cluster, PathBuf) {
 }
 
 /// Runs shell lines that must all succeed.
-fn run(user: u32, dir: &Path, line: &str) -> String {
+pub(crate) fn run(user: u32, dir: &Path, line: &str) -> String {
     let output = shell_as(user, &[user], dir, line);
     assert!(output.status.success(), "{line}: {}", text(&output));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Runs a command that must exit with status 1, and returns what it said.
-fn fails(user: u32, dir: &Path, line: &str) -> String {
+pub(crate) fn fails(user: u32, dir: &Path, line: &str) -> String {
     let output = shell_as(user, &[user], dir, line);
     assert_eq!(output.status.code(), Some(1), "{line}: {}", text(&output));
     text(&output)
@@ -61,7 +61,7 @@ fn report(user: u32, dir: &Path, line: &str) -> Value {
 
 /// Commits everything, and waits until the next change will be preceded by a snapshot. Returns a
 /// time at which everything stood as it does now.
-fn let_stand(cluster: &Cluster) -> i64 {
+pub(crate) fn let_stand(cluster: &Cluster) -> i64 {
     cluster.sync();
     let now = || jiff::Timestamp::now().as_second();
     let at = now() + 1;

@@ -92,14 +92,7 @@ pub(crate) fn assert_fails(output: &Output, why: &str) {
 
 /// Joins a read-only client that is restricted to the source. Returns its configuration and mount.
 fn join_guest(cluster: &mut Cluster) -> (String, PathBuf) {
-    let flags = ["token", "new", "--role", "client", "--ro", "--subtree", "/source"];
-    let token = String::from_utf8(cluster.okapifs(&flags).stdout).expect("text");
-    let token = token.split_whitespace().max_by_key(|word| word.len()).expect("a token");
-    let address = cluster.status()["monitors"][0]["address"].as_str().expect("text").to_owned();
-    let config = cluster.scratch().join("guest").display().to_string();
-    success(Command::new(OKAPIFS).args(["join", &address, token, "--dir", &config]));
-    let guest = cluster.mount_as(&config, &format!("{address}:/source"));
-    (config, guest)
+    cluster.join_guest(&["--ro", "--subtree", "/source"], "/source")
 }
 
 /// Returns what rsync would change in a mirror.

@@ -339,6 +339,18 @@ impl Cluster {
         self.mount_saying(config, source).0
     }
 
+    /// Joins a client with these token flags, and mounts `path`. Returns its configuration and mount.
+    pub(crate) fn join_guest(&mut self, flags: &[&str], path: &str) -> (String, PathBuf) {
+        let token = self.okapifs(&[&["token", "new", "--role", "client"], flags].concat()).stdout;
+        let token = String::from_utf8(token).expect("text");
+        let token = token.split_whitespace().max_by_key(|word| word.len()).expect("a token");
+        let address = self.status()["monitors"][0]["address"].as_str().expect("text").to_owned();
+        let config = self.scratch().join("guest").display().to_string();
+        success(Command::new(OKAPIFS).args(["join", &address, token, "--dir", &config]));
+        let guest = self.mount_as(&config, &format!("{address}:{path}"));
+        (config, guest)
+    }
+
     /// Like [`Self::mount_as`], but also returns the output of the mount command.
     pub(crate) fn mount_saying(&mut self, config: &str, source: &str) -> (PathBuf, String) {
         self.mount_with(Command::new(&self.program), &format!("config={config}"), source)
