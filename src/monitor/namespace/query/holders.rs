@@ -99,7 +99,7 @@ impl Search<'_> {
         let unlisted = match self.unlisted.entry(volume) {
             btree_map::Entry::Occupied(known) => known.into_mut(),
             btree_map::Entry::Vacant(new) => {
-                let all = super::snapshots_and_parts(self.read, volume)?;
+                let all = crate::namespace::parts::as_shown(self.read, volume)?;
                 self.records += all.len() as u64;
                 new.insert(all)
             }

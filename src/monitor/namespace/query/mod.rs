@@ -176,21 +176,14 @@ fn tell(read: &dyn Read, query: &Query, budget: usize) -> Result<Answer, Fail> {
 ///
 /// Fails if the store fails.
 pub fn snapshots(read: &dyn Read, volume: VolumeId) -> Result<Vec<SnapshotEntry>, StoreError> {
-    let mut all = snapshots_and_parts(read, volume)?;
-    all.retain(|snapshot| !snapshot.name.starts_with(PART));
-    Ok(all)
-}
-
-fn snapshots_and_parts(
-    read: &dyn Read,
-    volume: VolumeId,
-) -> Result<Vec<SnapshotEntry>, StoreError> {
     let entry = |(op, snapshot): (OpSeq, Snapshot)| SnapshotEntry {
         id: SnapshotId { volume, op },
         name: snapshot.name,
         time: snapshot.time,
     };
-    standing(read, volume).map(|found| found.map(entry)).collect()
+    let is_part = |(_, snapshot): &(OpSeq, Snapshot)| snapshot.part_of().is_some();
+    let own = standing(read, volume).filter(|found| !found.as_ref().is_ok_and(is_part));
+    own.map(|found| found.map(entry)).collect()
 }
 
 /// Returns the snapshots of all volumes that have a path.
