@@ -1,8 +1,8 @@
-//! Checks root's opens, listings and changes as those of user 65534, on a client with root squash.
+//! Gives root only the permissions of user 65534, on a client with root squash.
 //!
 //! The kernel lets root pass every check, so this module repeats them. That includes the search
 //! permission on the directories above an inode, because the kernel shares its cached names between
-//! users. Lookups themselves pass: a refusal would make the kernel drop the name for everybody.
+//! users. Lookups themselves pass: a refusal would make the kernel drop the name for all users.
 
 use std::collections::HashMap;
 

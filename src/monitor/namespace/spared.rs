@@ -1,7 +1,7 @@
 //! Chooses the snapshots of the last day that never give way to writers.
 //!
-//! Otherwise one job that fills the cluster, and fails anyway, would erase everybody's recent
-//! history. A part of the capacity is reserved for these snapshots, and the cheapest come first, so
+//! Otherwise one job that fills the cluster, and fails anyway, would erase the recent history
+//! of all users. A part of the capacity is reserved for these snapshots. The cheapest come first, so
 //! that as many as possible fit. A snapshot costs all old data that it shows, because a file that
 //! it shares with other snapshots cannot be freed either.
 

@@ -127,7 +127,7 @@ pub struct Removed {
     pub volumes: BTreeSet<OsString>,
 }
 
-/// Lists the names that a directory has lost, and those of earlier directories with its path.
+/// Lists the names that were removed from a directory, or from an earlier directory at its path.
 pub fn removed_from(path: &Path, open: Open<'_>) -> Result<Removed, PathError> {
     let names = open(path)?.names()?.into_iter().map(|(name, _)| name);
     let (mut seen, mut listed): (HashSet<OsString>, _) = (names.collect(), HashSet::new());

@@ -81,7 +81,7 @@ impl Place {
         at.map_or_else(|| self.below.clone(), |snapshot| snapshot.way_to(&self.earlier))
     }
 
-    /// Returns `None` if there is no such file, or if the snapshot [lacks](Self::is_left_out) it.
+    /// Returns `None` if there is no such file, or if its volume [is left out](Self::is_left_out).
     pub(super) fn stat(&self, at: Option<&Snapshot>) -> Result<Option<Stat>, PathError> {
         let stat = if_there(self.dir.metadata(self.way(at)))?.map(Stat::from);
         let looks_empty = stat.is_some_and(|it| it.is_dir() && it.size == 0);
