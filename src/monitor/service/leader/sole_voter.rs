@@ -93,10 +93,15 @@ impl Leadership {
         Ok(())
     }
 
-    /// Stops a sole voter if a registering server has seen a state that this one has forgotten.
+    /// Stops a sole voter if a registering server has seen a state that this one has forgotten. A
+    /// state of a later incarnation proves nothing, because it may come from a rival recovery.
     pub(super) fn check_witness(&self, server: &str, witnessed: &Witnessed) -> Result<(), Refusal> {
         let state = self.store.snapshot();
-        if self.is_sole_voter() && incarnations::has_forgotten(&*state, server, witnessed)? {
+        let is_comparable = witnessed.state.incarnation() <= query::op_seq(&*state)?.incarnation();
+        if is_comparable
+            && self.is_sole_voter()
+            && incarnations::has_forgotten(&*state, server, witnessed)?
+        {
             log::error!("server {server} has seen a later state than this monitor has");
             self.member.links.expel(Expulsion::Outdated);
             return Err(Refusal::NoLeader);

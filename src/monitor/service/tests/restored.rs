@@ -47,6 +47,18 @@ fn a_sole_voter_that_has_forgotten_changes_stops_for_good() {
 }
 
 #[test]
+fn a_sole_voter_admits_a_server_that_followed_a_rival_recovery() {
+    simulate(async || {
+        let (cluster, at) = Cluster::new().started().await;
+        let servers = servers(&cluster, &at).await;
+        let witnessed = Witnessed { state: OpSeq(7 * FIRST.0), ..Witnessed::default() };
+        let answer = servers[0].0.call(&Request::Register(register("a", witnessed))).await;
+        assert!(matches!(answer, Response::Registered(_)), "{answer:?}");
+        at.stop().await;
+    });
+}
+
+#[test]
 fn allowing_deletes_returns_once_the_server_confirms() {
     simulate(async || {
         let (cluster, at) = Cluster::new().started().await;
