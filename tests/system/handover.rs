@@ -32,7 +32,7 @@ tests![
     locks_and_their_waiters_survive_an_upgrade,
     locks_and_their_waiters_survive_a_crash,
     a_failed_upgrade_leaves_the_mount_as_it_was,
-    a_mount_without_agent_is_guarded_after_an_upgrade,
+    a_mount_without_agent_is_guarded_after_an_upgrade: Quiet,
     an_upgraded_mount_keeps_its_renamed_directory,
     either_daemon_may_die_at_each_step_of_an_upgrade,
     a_refused_call_does_not_affect_other_truncations,
@@ -241,6 +241,8 @@ fn a_failed_upgrade_leaves_the_mount_as_it_was() {
     cluster.assert_clean();
 }
 
+/// This runs alone, because another test could keep the mount in use: its new child processes
+/// inherit the open file, and its new mount namespaces have a copy of the mount.
 fn a_mount_without_agent_is_guarded_after_an_upgrade() {
     let mut cluster = Cluster::new(3, 2, 1);
     let mnt = cluster.mount_root_with("noatime");

@@ -45,7 +45,7 @@ const ALL: &str = "OKAPIFS_TEST_ALL";
 pub(crate) enum Mark {
     /// A plain `cargo test` runs the test. It must be short, and download nothing.
     Quick,
-    /// The test checks a bound in seconds, so no other test runs beside it.
+    /// No other test runs beside it, usually because it checks a bound in seconds.
     Quiet,
     /// The test checks such a bound only with `--long`.
     QuietIfLong,
