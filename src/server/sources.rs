@@ -20,9 +20,9 @@ use okapifs_protocol::wire::{decode, encode};
 use okapifs_runtime::net::rpc::Connection;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for an urgent read of a whole shard.
+/// How long an urgent read may make no progress.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for a throttled read, which yields to the source's clients and queues behind similar
+/// The same for a throttled read, which yields to the source's clients and queues behind similar
 /// reads. (If the source dies, the connection closes.)
 const QUEUED_READ_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -124,7 +124,7 @@ async fn call(
     expected: Response,
     timeout: Duration,
 ) -> Result<Bytes, String> {
-    let answer = connection.call(encode(request), Vec::new(), timeout).await;
+    let answer = connection.transfer(encode(request), Vec::new(), timeout).await;
     let (header, payload) = answer.map_err(|error| error.to_string())?;
     match decode(&header) {
         Ok(Response::Refused(refusal)) => Err(refusal.to_string()),

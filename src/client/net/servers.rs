@@ -38,9 +38,6 @@ const RECONNECTING: Backoff = Backoff::new(Duration::from_millis(100), Duration:
 const PUT_TIMEOUT: Duration = Duration::from_secs(30);
 const GET_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// A call may take this many times its timeout while its connection keeps carrying data. On a slow
-/// link, it may only be queued behind other calls.
-const BUSY_TIMEOUT_FACTOR: u32 = 12;
 
 pub struct ServerLinks {
     credentials: Credentials,
@@ -167,11 +164,7 @@ impl Call {
         header: Vec<u8>,
         payload: Vec<Bytes>,
     ) -> Result<(Response, Bytes), ShardError> {
-        let answer = tokio::select! {
-            biased;
-            answer = open.connection.call(header, payload, self.timeout * BUSY_TIMEOUT_FACTOR) => answer,
-            () = when_idle_for(self.timeout, &open.connection) => Err(CallError::Timeout),
-        };
+        let answer = open.connection.transfer(header, payload, self.timeout).await;
         let (header, payload) = answer.map_err(|error| match error {
             CallError::Timeout => ShardError::Silent,
             CallError::Closed => ShardError::Unreachable,
@@ -186,17 +179,6 @@ impl Call {
                 Err(ShardError::Unreachable)
             }
         }
-    }
-}
-
-/// Resolves when the connection's payloads have not advanced for `time`, counted from now at the
-/// earliest.
-async fn when_idle_for(time: Duration, connection: &Connection) {
-    let mut since = Some(Instant::now());
-    while let Some(at) = since.filter(|at| at.elapsed() < time) {
-        tokio::time::sleep_until(at + time).await;
-        let Progress { received, sent } = connection.progress();
-        since = received.max(sent);
     }
 }
 

@@ -28,6 +28,9 @@ use okapifs_protocol::wire::hello::{Hello, Welcome};
 /// How long to wait for one address of a host before trying the next one in parallel.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
+/// How much longer than its timeout a call may take while its connection keeps carrying data.
+const TRANSFER_TIME_MAX: Duration = Duration::from_secs(600);
+
 /// A connection to a monitor or a server, on which any number of calls can be under way. Clones are
 /// the same connection; it is closed when the last is dropped.
 #[derive(Clone)]
@@ -160,6 +163,30 @@ impl Connection {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(_)) => Err(CallError::Closed),
             Err(_) => Err(CallError::Timeout),
+        }
+    }
+
+    /// Like [`Self::call`], for a connection that carries large payloads. On a slow link, a call may
+    /// be queued behind others for long. So `timeout` counts only the time in which no payload
+    /// advances. A call that its peer has forgotten still ends after [`TRANSFER_TIME_MAX`].
+    pub async fn transfer(
+        &self,
+        header: Vec<u8>,
+        payload: Vec<Bytes>,
+        timeout: Duration,
+    ) -> Result<(Vec<u8>, Bytes), CallError> {
+        let idle = async {
+            let mut since = Some(Instant::now());
+            while let Some(at) = since.filter(|at| at.elapsed() < timeout) {
+                tokio::time::sleep_until(at + timeout).await;
+                let Progress { received, sent } = self.progress();
+                since = received.max(sent);
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = self.call(header, payload, timeout + TRANSFER_TIME_MAX) => answer,
+            () = idle => Err(CallError::Timeout),
         }
     }
 

@@ -20,7 +20,8 @@
 //!   connection then fail at once with [`CallError::Closed`]. A caller that wants to fail over
 //!   sooner watches [`Connection::fell_silent`].
 //! * *A peer hangs.* Calls to it fail with [`CallError::Timeout`]. The timeout includes sending,
-//!   and a call that is cancelled while it is queued is never sent.
+//!   and a call that is cancelled while it is queued is never sent. [`Connection::transfer`] tells
+//!   a slow link from a hung peer.
 //! * *A peer floods the server.* A connection may have [`IN_FLIGHT_BYTES`] of calls in progress.
 //!   Beyond that the server stops reading, and TCP makes the peer wait. All lengths are checked
 //!   before memory is allocated for them.

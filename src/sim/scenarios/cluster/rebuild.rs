@@ -20,6 +20,7 @@ use okapifs_protocol::types::{ServerChanges, ServerDuty, ServerState, StripeId, 
 use okapifs_protocol::wire::admin::{Request, ServerStatus, Status};
 use okapifs_protocol::wire::events::EventKind;
 use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_runtime::sim::net::Flaw;
 use okapifs_tools::admin::duties;
 
 #[test]
@@ -57,6 +58,19 @@ async fn replace_during_a_copy(cluster: &Cluster, lost: &str, spare: &str) {
     cluster.admin.have_done(&Request::RemoveServer { name: lost.to_owned() }).await.unwrap();
     domains_are_distinct(cluster).await.unwrap();
     check_at_rest(cluster).await;
+}
+
+/// The two shards of a stripe take over a minute on that link.
+#[test]
+fn a_rebuild_over_a_slow_link_ends() {
+    scenario(Shape { spare_servers: 1, ..Shape::SMALL }, async |cluster| {
+        Files::on(cluster, 1).fill("file", 8 * MIB).await;
+        cluster.host("server-3").begin_outage();
+        cluster.host("server-4").end_outage();
+        let slow = Fault::new(Kind::Link(Flaw::Bandwidth(1000)), &["server-4"]);
+        slow.during(cluster, sleep(Duration::from_secs(120))).await;
+        assert_eq!(cluster.admin.status().await.unwrap().stripes.at_risk, 0);
+    });
 }
 
 #[test]
