@@ -67,8 +67,10 @@ mod why;
 
 use std::process::ExitCode;
 
+use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use okapifs_runtime::system::log_writer::LogWriter;
 use okapifs_text::print;
 
 /// A distributed filesystem with erasure coding and automatic snapshots, for 3 to 100 machines.
@@ -182,7 +184,6 @@ pub fn main() -> ExitCode {
     okapifs_runtime::system::name_service::avoid_modules_if_static();
     let matches = help::grouped(Arguments::command()).get_matches();
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    start_log(&arguments);
     if arguments.command.is_daemon()
         || matches!(arguments.command, Command::Up(_) | Command::Gui(_))
     {
@@ -190,9 +191,10 @@ pub fn main() -> ExitCode {
     }
     let failure = match arguments.command {
         Command::Mount(_) | Command::Umount(_) => mount::EXIT_FAILURE,
+        Command::SafeToStop(_) => safe_to_stop::EXIT_UNKNOWN,
         _ => 1,
     };
-    match run(arguments) {
+    match start_log(&arguments).and_then(|()| run(arguments)) {
         Ok(code) => code,
         Err(error) => {
             print::error(&error);
@@ -261,7 +263,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
 }
 
 /// Starts logging to standard error, which `okapifs up` and a background mount redirect to a file.
-fn start_log(arguments: &Arguments) {
+fn start_log(arguments: &Arguments) -> anyhow::Result<()> {
     let quiet = if arguments.command.is_daemon() { "info" } else { "warn" };
     let level = match arguments.verbose {
         0 => quiet,
@@ -271,7 +273,14 @@ fn start_log(arguments: &Arguments) {
     // The feature `kubernetes` makes openraft log too, with a line for each heartbeat.
     let filter = env_logger::Env::new()
         .filter_or("OKAPIFS_LOG", format!("{level},openraft=off,tracing::span=off"));
-    env_logger::Builder::from_env(filter).format_target(false).init();
+    let mut builder = env_logger::Builder::from_env(filter);
+    // The CSI driver can enter its node's namespaces only while it has a single thread.
+    if arguments.command.is_daemon() && !matches!(arguments.command, Command::Csi(_)) {
+        let writer = LogWriter::start(std::io::stderr()).context("no thread for the log")?;
+        builder.target(env_logger::Target::Pipe(Box::new(writer)));
+    }
+    builder.format_target(false).init();
+    Ok(())
 }
 
 #[cfg(test)]

@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
+use okapifs_config::find;
 use okapifs_protocol::wire::admin::{Losses, counted};
 use okapifs_text::print;
-use okapifs_tools::admin::losses;
+use okapifs_tools::admin::{self, Admin, losses};
 
 /// Show which data would be lost or at risk if servers failed.
 #[derive(clap::Args, Debug)]
@@ -19,12 +20,16 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<ExitCode> {
-    let told = losses::ask(&arguments.servers, cluster)?;
+    admin::run(&find::cluster(cluster)?, async |admin| show(admin, arguments).await)
+}
+
+async fn show(admin: &Admin, arguments: &Arguments) -> anyhow::Result<ExitCode> {
+    let losses = losses::of_failure(admin, &arguments.servers).await?;
     if arguments.json {
-        print::line(serde_json::to_string_pretty(&told.losses)?);
+        print::line(serde_json::to_string_pretty(&losses)?);
         return Ok(ExitCode::SUCCESS);
     }
-    let Losses { unreadable, at_risk, volumes_waiting, .. } = &told.losses;
+    let Losses { unreadable, at_risk, volumes_waiting, .. } = &losses;
     print::line(format_args!(
         "{} lost, {} without any redundancy",
         counted(*unreadable, "stripe"),
@@ -33,12 +38,12 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
     if !volumes_waiting.is_empty() {
         print::line(format_args!("writes would block on {}", volumes_waiting.join(", ")));
     }
-    if !told.losses.volumes_full.is_empty() {
+    if !losses.volumes_full.is_empty() {
         print::line(format_args!(
             "for lack of space, writes would be refused to {}",
-            told.losses.volumes_full.join(", ")
+            losses.volumes_full.join(", ")
         ));
     }
-    told.explain();
+    losses::explain(admin, &losses).await?;
     Ok(ExitCode::SUCCESS)
 }

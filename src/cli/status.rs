@@ -8,7 +8,7 @@ use anyhow::anyhow;
 
 use okapifs_config::find;
 use okapifs_protocol::types::Health;
-use okapifs_protocol::wire::admin::{Status, counted};
+use okapifs_protocol::wire::admin::{Status, counted, listed};
 use okapifs_protocol::wire::agent::{UnitState, UnitStatus};
 use okapifs_text::print;
 use okapifs_tools::admin::report::{Report, unit_state};
@@ -128,7 +128,11 @@ fn trouble(UnitStatus { state, failures, trouble, .. }: &UnitStatus) -> String {
     }
 }
 
-fn show(Report { fleet, outlook, unequal, .. }: &Report, spare: &str, long: bool) {
+fn show(
+    Report { fleet, outlook, unequal, narrowed, snapshots, .. }: &Report,
+    spare: &str,
+    long: bool,
+) {
     let (status, outlook) = (&fleet.status, outlook.as_ref());
     let health = match status.health {
         Health::Ok => "ok",
@@ -150,9 +154,10 @@ fn show(Report { fleet, outlook, unequal, .. }: &Report, spare: &str, long: bool
     }
     let stripes = &status.stripes;
     print::line(format_args!(
-        "stripes {}+{}: {} in all, {} at risk, {} missing",
+        "stripes {}+{}{}: {} in all, {} at risk, {} missing",
         status.width.data,
         status.width.parity,
+        narrowed.map(|stored| format!(", stored as {stored}")).unwrap_or_default(),
         stripes.total,
         stripes.at_risk,
         counted(stripes.missing_shards, "shard")
@@ -161,6 +166,12 @@ fn show(Report { fleet, outlook, unequal, .. }: &Report, spare: &str, long: bool
     fleet.notes.iter().for_each(print::line);
     if let Some(history) = outlook.and_then(summary::history) {
         print::line(history);
+    }
+    if !snapshots.is_empty() {
+        print::line(format_args!(
+            "named snapshots keep old files until you delete them: {}",
+            listed(snapshots)
+        ));
     }
     unequal.iter().for_each(|advice| print::line(&advice.text));
     summary::work(status, outlook).iter().for_each(print::line);

@@ -50,6 +50,10 @@ pub(super) enum Command {
         /// re-encrypted in the background.
         #[arg(long)]
         new_key: bool,
+
+        /// Also change all volumes inside this one.
+        #[arg(short, long)]
+        recursive: bool,
     },
     /// Remove a volume's snapshot protection immediately.
     ///
@@ -152,41 +156,14 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         Command::Create { change, .. } => {
             create(change, change.encrypt.then_some(Sealing::Contents), cluster)
         }
-        Command::Set { change, new_key } => {
-            let directory = find::directory_of(&change.path)?;
-            let changes = change.changes();
-            if changes == VolumeChanges::default()
-                && change.history.is_none()
-                && change.protect.is_none()
-                && !change.encrypt
-                && !new_key
-            {
-                bail!(
-                    "nothing to change: pass --history, --protect, --quota, --quota-files, --data, --parity, --min-copies, --class, --encrypt or --new-key"
-                );
+        Command::Set { change, new_key, recursive } => {
+            let nested =
+                if *recursive { nested_volumes(&change.path, cluster)? } else { Vec::new() };
+            for path in nested {
+                set(&Change { path: path.clone(), ..*change }, *new_key, cluster)?;
+                print::line(format_args!("changed the nested volume {}", path.display()));
             }
-            let forecast = forecast(change, *new_key, directory, cluster)?;
-            if change.encrypt {
-                encrypt(
-                    &change.path,
-                    cluster,
-                    &Request::Encrypt { directory },
-                    readable(Sealing::Contents),
-                )?;
-            }
-            if *new_key {
-                let news = "existing data is being re-encrypted in the background: `okapifs volume list` shows how much is left";
-                encrypt(&change.path, cluster, &Request::NewKey { directory }, news)?;
-            }
-            if changes != VolumeChanges::default() {
-                ask(&change.path, cluster, &Request::SetVolume { directory, changes })?;
-                explain_lent(&change.path, directory, cluster)?;
-            }
-            explain_width(change, directory, cluster)?;
-            forecast.print();
-            set_history(change, directory, cluster)?;
-            protect(change, directory, cluster)?;
-            explain_pending(change, directory, cluster)
+            set(change, *new_key, cluster)
         }
         Command::Unprotect { volume, node, yes } => {
             let node = NodeDir::existing(&find::node_dir(node.as_deref(), cluster)?)?;
@@ -195,6 +172,53 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         Command::Delete(arguments) => volume_delete::run(arguments, cluster),
         Command::List { path, json } => list(path.as_deref(), *json, cluster),
     }
+}
+
+fn set(change: &Change, new_key: bool, cluster: Option<&str>) -> anyhow::Result<()> {
+    let directory = find::directory_of(&change.path)?;
+    let changes = change.changes();
+    if changes == VolumeChanges::default()
+        && change.history.is_none()
+        && change.protect.is_none()
+        && !change.encrypt
+        && !new_key
+    {
+        bail!(
+            "nothing to change: pass --history, --protect, --quota, --quota-files, --data, --parity, --min-copies, --class, --encrypt or --new-key"
+        );
+    }
+    let forecast = forecast(change, new_key, directory, cluster)?;
+    if change.encrypt {
+        encrypt(
+            &change.path,
+            cluster,
+            &Request::Encrypt { directory },
+            readable(Sealing::Contents),
+        )?;
+    }
+    if new_key {
+        let news = "existing data is being re-encrypted in the background: `okapifs volume list` shows how much is left";
+        encrypt(&change.path, cluster, &Request::NewKey { directory }, news)?;
+    }
+    if changes != VolumeChanges::default() {
+        ask(&change.path, cluster, &Request::SetVolume { directory, changes })?;
+        explain_lent(&change.path, directory, cluster)?;
+    }
+    explain_width(change, directory, cluster)?;
+    forecast.print();
+    set_history(change, directory, cluster)?;
+    protect(change, directory, cluster)?;
+    explain_pending(change, directory, cluster)
+}
+
+/// Returns the paths of the volumes inside a volume, each before the one that contains it.
+fn nested_volumes(path: &Path, cluster: Option<&str>) -> anyhow::Result<Vec<PathBuf>> {
+    let id = VolumeId::of(find::directory_of(path)?);
+    let all = admin::run(&find::cluster_of(path, cluster)?, Admin::volumes)?;
+    let Some(own) = all.iter().find(|it| it.id == id) else { return Ok(Vec::new()) };
+    let others = all.iter().rev().filter(|it| it.id != id);
+    let below = others.filter_map(|it| Path::new(&it.path).strip_prefix(&own.path).ok());
+    Ok(below.map(|below| path.join(below)).collect())
 }
 
 /// Estimates the space that is left after the volume's data is rewritten, if it has to be.
@@ -271,7 +295,7 @@ fn explain_width(change: &Change, directory: Ino, cluster: Option<&str>) -> anyh
     let others = Vec::from_iter(others.map(|it| format!("{} ({})", it.status.path, it.stripes())));
     if !others.is_empty() {
         print::note(format_args!(
-            "nested volumes keep their own width: run the command for {} too, if they should follow",
+            "nested volumes keep their own width: add --recursive if {} should follow",
             listed(&others)
         ));
     }

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 
 use okapifs_config::find;
-use okapifs_protocol::types::{Extent, Ino, PlacementMap, StripeId, StripeRecord};
+use okapifs_protocol::types::{Extent, Ino, StripeId, StripeRecord};
+use okapifs_protocol::wire::admin::ServerStatus;
 use okapifs_text::print;
 use okapifs_tools::admin::extents::{metadata, server_text, slice, slices};
 use okapifs_tools::admin::{self, Admin};
@@ -35,7 +36,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
 
 async fn show(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Result<()> {
     let admin = Admin::connect(cluster).await?;
-    let placement = admin.placement().await?;
+    let servers = admin.status().await?.servers;
     let first = slice(&admin, file, ino, 0).await?;
     print::line(format_args!(
         "{}: inode {ino}, {} ({} stored), version {}",
@@ -49,7 +50,7 @@ async fn show(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Result<
         for extent in &part.extents {
             print::line(extent_line(extent));
             let stripe = part.stripes.iter().find(|stripe| stripe.id == extent.stripe);
-            show_stripe(stripe, &placement, &mut shown);
+            show_stripe(stripe, &servers, &mut shown);
         }
     })
     .await
@@ -68,7 +69,7 @@ fn extent_line(extent: &Extent) -> String {
 /// Prints each stripe once, below the first extent that refers to it.
 fn show_stripe(
     stripe: Option<&StripeRecord>,
-    placement: &PlacementMap,
+    servers: &[ServerStatus],
     shown: &mut BTreeSet<StripeId>,
 ) {
     let Some(stripe) = stripe else { return };
@@ -89,7 +90,7 @@ fn show_stripe(
         };
         print::line(format_args!(
             "      shard {index} ({kind})  {}",
-            server_text(placement, place.server)
+            server_text(servers, place.server)
         ));
     }
 }

@@ -83,7 +83,7 @@ async fn explain(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Resu
     let used = BTreeSet::from_iter(stripes.values().flat_map(|it| &it.shards).map(|it| it.server));
     let is_used = |word: &str| servers.iter().any(|it| it.name == word && used.contains(&it.id));
     problems.retain(|problem| problem.split([' ', ',', ':', '.']).any(is_used));
-    for reason in reasons.into_iter().chain(safety.reasons(&placement)).chain(problems) {
+    for reason in reasons.into_iter().chain(safety.reasons(&servers)).chain(problems) {
         print::line(format_args!("  {reason}"));
     }
     Ok(())

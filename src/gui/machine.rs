@@ -21,7 +21,7 @@ use okapifs_runtime::task;
 use okapifs_tools::activity::top::Top;
 use okapifs_tools::activity::who::Who;
 use okapifs_tools::admin::fleet::{Disks, Fleet};
-use okapifs_tools::admin::losses::LossReport;
+use okapifs_tools::admin::losses::Verdict;
 use okapifs_tools::admin::unequal::Unequal;
 use okapifs_tools::admin::volumes::Volume;
 use okapifs_tools::admin::{Admin, duties, machines, mirrors, summary, tables};
@@ -120,8 +120,8 @@ impl ThisMachine {
                 answer
             }
             Question::Losses { servers } => {
-                let (safe, sentence) = LossReport::of(&admin, &servers).await?.verdict(&servers);
-                json!({ "safe": safe, "sentence": sentence })
+                let Verdict { is_safe, sentence, .. } = Verdict::of(&admin, &servers).await?;
+                json!({ "safe": is_safe, "sentence": sentence })
             }
             Question::SetDuty { name, duty, end } => {
                 let intent = if end { machines::Intent::Adjust } else { duty.into() };
@@ -220,6 +220,7 @@ async fn status(admin: &Admin) -> anyhow::Result<Value> {
     let may_stop = Vec::from_iter(names.filter(|name| duties::may_stop(&fleet.reason_keys, name)));
     told["says"] = json!({
         "may_stop": may_stop,
+        "problems": fleet.reason_keys,
         "spare": fleet.spare(admin, outlook.as_ref()).await,
         "history": outlook.as_ref().and_then(summary::history),
         "work": summary::work(status, outlook.as_ref()),
@@ -237,6 +238,7 @@ fn volumes(all: &[Volume]) -> Value {
     let told = |volume: &Volume| {
         let mut told = volume.json();
         told["history"] = volume.history().into();
+        told["stripes"] = volume.stripes().into();
         told
     };
     let root = all.iter().find(|volume| volume.status.id == VolumeId::ROOT);

@@ -23,7 +23,7 @@ pub(super) enum Checker {
     Feed,
     /// A call failed or a change was lost without a documented reason, or a loss went unreported.
     Errors,
-    /// A single fault delayed a call for longer than the manual says.
+    /// A single fault, or a stop that the cluster had allowed, delayed a call for longer than the manual says.
     Latency,
     /// The cluster did not make progress after all faults were healed.
     Liveness,

@@ -161,6 +161,7 @@ fn counts_agree(state: &dyn Read, counts: &ShardCounts) -> anyhow::Result<()> {
     let walked = Figures {
         stripes: query::stripes_status(state, &servers, &nothing)?,
         to_spare: query::to_spare(state, &servers, &nothing)?,
+        without_parity: query::without_parity(state, &servers, &nothing)?,
     };
     let outage = Outage { servers, ..Outage::default() };
     let counted = Exposure::from_counts(state, Some(counts), &outage)?.map(|one| one.figures());

@@ -78,6 +78,9 @@ pub(super) struct Shape {
     pub(super) avoids_conflicts: bool,
     /// The monitors hold the cluster at this level until each of them is upgraded.
     pub(super) held_level: Option<u32>,
+    /// Each monitor has the address of the server with its number, so the two count as one machine.
+    #[serde(default)]
+    pub(super) shares_addresses: bool,
 }
 
 pub(super) struct Cluster {
@@ -165,6 +168,7 @@ impl Shape {
         has_reader: false,
         avoids_conflicts: false,
         held_level: None,
+        shares_addresses: false,
     };
 
     /// The names of all machines.
@@ -252,7 +256,12 @@ impl Cluster {
     pub(super) async fn start(shape: Shape) -> anyhow::Result<Self> {
         // The path is sent in messages, so it must be the same in every run.
         let dir = NodeDir::new(Path::new("/proc/self/cwd/cluster"))?;
-        let host = |(name, number): (String, u32)| Host::new(&name, number, &dir);
+        let monitors = u32::from(shape.monitors);
+        let host = |(name, number): (String, u32)| {
+            let is_beside =
+                shape.shares_addresses && (monitors + 1..=2 * monitors).contains(&number);
+            Host::new(&name, if is_beside { number - monitors } else { number }, &dir)
+        };
         let hosts = Vec::from_iter(shape.machines().into_iter().zip(1..).map(host));
         shape.configure(&dir, &hosts)?;
         hosts.iter().for_each(|host| host.state.lock().lacks_janitor = !shape.has_janitor);
@@ -418,7 +427,8 @@ impl Host {
     }
 
     pub(super) fn address(&self) -> String {
-        format!("{}:7001", self.machine.ip)
+        let port = if self.machine.name.starts_with("server") { 7002 } else { 7001 };
+        format!("{}:{port}", self.machine.ip)
     }
 
     /// Kills the machine's processes, and keeps them from running until [`Self::end_outage`].

@@ -46,6 +46,7 @@ mod search;
 mod setup;
 mod shutdowns;
 mod space;
+mod stops;
 mod store;
 mod tiers;
 

@@ -125,20 +125,29 @@ impl Event {
                 set(Duration::ZERO);
             }
             Self::TightMonitor { tight, reboots } => {
-                let disk = cluster.host(tight).machine.disk(&cluster.dir.of(tight));
-                let capacity = disk.true_usage().1.total_bytes;
-                // The reserve is an eighth of a small disk, and another program leaves a tenth.
-                let taken =
-                    disk.create_new("other").and_then(|it| it.write(0, &vec![1; 900 << 10]));
-                or_fail("filling a disk", taken.map_err(anyhow::Error::from));
-                disk.resize(1000 << 10);
-                wait_for_tight_monitors(cluster, 1).await;
-                Fault::new(Kind::Kill, &[reboots]).during(cluster, sleep(THINNING_TIME)).await;
-                disk.resize(capacity);
-                wait_for_tight_monitors(cluster, 0).await;
+                let reboot = Fault::new(Kind::Kill, &[reboots]);
+                while_tight(cluster, tight, reboot.during(cluster, sleep(THINNING_TIME))).await;
             }
         }
     }
+}
+
+/// Runs `script` while a monitor has only its reserve of disk space left.
+pub(super) async fn while_tight(
+    cluster: &Cluster,
+    monitor: &str,
+    script: impl Future<Output = ()>,
+) {
+    let disk = cluster.host(monitor).machine.disk(&cluster.dir.of(monitor));
+    let capacity = disk.true_usage().1.total_bytes;
+    // The reserve is an eighth of a small disk, and another program leaves a tenth.
+    let taken = disk.create_new("other").and_then(|it| it.write(0, &vec![1; 900 << 10]));
+    or_fail("filling a disk", taken.map_err(anyhow::Error::from));
+    disk.resize(1000 << 10);
+    wait_for_tight_monitors(cluster, 1).await;
+    Box::pin(script).await;
+    disk.resize(capacity);
+    wait_for_tight_monitors(cluster, 0).await;
 }
 
 /// Waits until the leader knows of this many monitors that lack space, and takes changes.
@@ -221,6 +230,6 @@ async fn check_one_moment(cluster: &Cluster, volumes: usize) {
     }
 }
 
-fn or_fail<T>(what: &str, outcome: anyhow::Result<T>) -> T {
+pub(super) fn or_fail<T>(what: &str, outcome: anyhow::Result<T>) -> T {
     outcome.unwrap_or_else(|error| Checker::Errors.fail(format_args!("{what} fails: {error:#}")))
 }

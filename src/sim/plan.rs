@@ -6,7 +6,7 @@
 //! delay any call for long, clients that become read-only, a reader that falls silent, or an
 //! upgrade. Every third seed has fast servers. A quarter of the seeds have one
 //! [lasting](super::lasting) fault instead of all others, and a tenth run out of
-//! [space](super::space).
+//! [space](super::space). Some check the [past](super::past), or an operator's [stops](super::stops).
 
 use std::fmt;
 use std::iter::repeat_with;
@@ -21,6 +21,7 @@ use super::mount_setup::MountSetup;
 use super::past::Past;
 use super::programs::Spec;
 use super::space::SmallDisks;
+use super::stops::Stops;
 use okapifs_protocol::types::Levels;
 use okapifs_runtime::random::Random;
 use okapifs_runtime::sim::SeededRandom;
@@ -60,6 +61,8 @@ pub(super) struct Plan {
     pub(super) small_disks: Option<SmallDisks>,
     #[serde(default)]
     pub(super) past: Option<Past>,
+    #[serde(default)]
+    pub(super) stops: Option<Stops>,
     /// The machine that follows the change feed, while an administrator runs `who` and `top`.
     pub(super) observer: Option<String>,
     /// Whether the mounts' machines also compete for an exclusive claim.
@@ -97,6 +100,13 @@ impl Plan {
             let shape = Shape { monitors: 3, ..Shape::SMALL };
             return Self {
                 past: Some(Past::new(random, shape)),
+                ..Self::calm(seed, random, shape)
+            };
+        }
+        if SeededRandom::new(seed.rotate_left(16)).below(12) == 0 {
+            let shape = Stops::shape(random);
+            return Self {
+                stops: Some(Stops::new(random, shape)),
                 ..Self::calm(seed, random, shape)
             };
         }
@@ -207,6 +217,7 @@ impl Plan {
             lasting: None,
             small_disks: None,
             past: None,
+            stops: None,
             observer,
             has_claim: may_stall && random.below(3) == 0,
             has_shutdowns: may_stall && shape.held_level.is_none() && random.below(2) == 0,
@@ -243,6 +254,7 @@ impl Plan {
             lasting: None,
             small_disks: None,
             past: None,
+            stops: None,
             observer: None,
             has_claim: false,
             has_shutdowns: false,
@@ -745,6 +757,9 @@ impl fmt::Display for Plan {
         }
         if let Some(past) = &self.past {
             writeln!(f, "  {past:?}")?;
+        }
+        if let Some(stops) = &self.stops {
+            writeln!(f, "  {stops:?}")?;
         }
         if let Some(small_disks) = &self.small_disks {
             writeln!(f, "  {small_disks:?}")?;

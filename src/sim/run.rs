@@ -50,7 +50,8 @@ pub(super) fn run(plan: Plan) -> ! {
             let shortages =
                 OptionFuture::from(plan.small_disks.as_ref().map(|it| Box::pin(it.run(cluster))));
             let past = OptionFuture::from(plan.past.as_ref().map(|it| Box::pin(it.run(cluster))));
-            let faults = join5(faults, lasting, shortages, past, sleep(least));
+            let stops = OptionFuture::from(plan.stops.as_ref().map(|it| Box::pin(it.run(cluster))));
+            let faults = join5(faults, lasting, shortages, join(past, stops), sleep(least));
             let faults = async {
                 match &shutdowns {
                     Some(shutdowns) => Box::pin(shutdowns.during(faults)).await,

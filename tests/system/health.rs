@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, parse_json, send, success, text};
 use crate::common::files::Random;
 use crate::common::runner::tests;
 use crate::common::wait_for;
@@ -15,6 +15,7 @@ const NOTICED: Duration = Duration::from_secs(60);
 
 tests![
     of_all_that_ask_for_maintenance_one_gets_it,
+    a_volume_without_parity_is_named_and_forbids_no_stop,
     a_server_without_its_directory_is_lost: Waits,
     lost_monitors_are_named_with_the_way_out: Waits,
     a_dead_agent_is_a_warning: Waits,
@@ -27,6 +28,41 @@ fn write_some(cluster: &Cluster) {
         fs::write(cluster.mnt().join(name), random.bytes(1 << 20)).expect("written");
     }
     cluster.sync();
+}
+
+fn a_volume_without_parity_is_named_and_forbids_no_stop() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (mnt, scratch) = (cluster.mnt(), cluster.mnt().join("scratch"));
+    success(
+        Command::new(OKAPIFS)
+            .args(["volume", "create", "--data", "3", "--parity", "0"])
+            .arg(&scratch),
+    );
+    fs::write(scratch.join("file"), Random::new(1).bytes(8 << 20)).expect("written");
+    cluster.sync();
+    for words in [&["safe-to-stop", "server-2"][..], &["server", "maintenance", "server-2"]] {
+        let output = cluster.okapifs(words);
+        assert!(
+            output.status.success() && text(&output).contains("files in /scratch"),
+            "{}",
+            text(&output)
+        );
+    }
+    let said = text(&cluster.okapifs(&["status"]));
+    assert!(!said.contains("must not be stopped"), "{said}");
+    let said = text(&cluster.okapifs(&["simulate-loss", "server-2"]));
+    assert!(!said.starts_with("0 stripes lost"), "{said}");
+    let codes =
+        ["monitor-1", "srever-2"].map(|it| cluster.okapifs(&["safe-to-stop", it]).status.code());
+    assert_eq!(codes, [Some(1), Some(2)]);
+
+    success(
+        Command::new(OKAPIFS).args(["volume", "set", "--parity", "2", "--recursive"]).arg(&mnt),
+    );
+    let volumes = parse_json(&cluster.okapifs(&["volume", "list", "--json"]));
+    assert_eq!([&volumes[0]["parity"], &volumes[1]["parity"]], [2, 2]);
+    let said = text(&cluster.okapifs(&["status"]));
+    assert!(said.contains("stripes 2+2, stored as 1+2"), "{said}");
 }
 
 /// The exit code and the only line of `status --check`.

@@ -10,9 +10,11 @@ use super::encryption;
 use super::fail::Fail;
 use super::inodes::{At, live, touch};
 use super::keys;
+use super::level::level;
 use super::records::{Inode, Xattr};
-use super::txn::{Txn, exists, get};
+use super::txn::{Txn, exists, get, scan};
 use crate::store::{Read, StoreError};
+use okapifs_protocol::types::level::LIMITS_LEVEL;
 use okapifs_protocol::types::{Errno, Ino, SessionId, Timestamp, limits, sealed};
 use okapifs_protocol::wire::lost_attrs::LostAttrs;
 use okapifs_protocol::wire::mutations::{AttrChanges, HeldAttrs, Reply, XattrMode};
@@ -146,12 +148,25 @@ pub(super) fn set_xattr(
         XattrMode::Replace if !is_there => return Err(Errno::NoAttribute.into()),
         _ => {}
     }
+    if inode.xattr_names > 0 && level(txn)? >= LIMITS_LEVEL {
+        check_xattr_total(txn, ino, name, value.len())?;
+    }
     if acl::follow_list(&mut inode, name, value, takes_setgid)? {
         put_xattr(txn, at, (ino, &mut inode), name, value)?;
     } else {
         drop_xattr(txn, ino, &mut inode, name)?;
     }
     Ok(write(txn, at, ino, inode))
+}
+
+/// Fails if an attribute would grow, and take the inode's attributes beyond their total limit.
+fn check_xattr_total(read: &dyn Read, ino: Ino, name: &[u8], bytes: usize) -> Result<(), Fail> {
+    let old = get(read, &keys::xattr(ino, name))?.map_or(0, |xattr| xattr.value.len());
+    let sizes = scan(read, &keys::xattrs(ino)).map(|found| found.map(|(_, it)| it.value.len()));
+    if bytes > old && sizes.sum::<Result<usize, _>>()? - old + bytes > limits::XATTR_VALUES_MAX {
+        return Err(Errno::NoSpace.into());
+    }
+    Ok(())
 }
 
 /// Stores an extended attribute. The caller must write the inode, which counts the bytes of the

@@ -7,10 +7,12 @@
 use super::fail::Fail;
 use super::inodes::{At, change_directory, directory, entry, named};
 use super::keys;
+use super::level::level;
 use super::records::Entry;
 use super::tree::{Pinners, check_empty, create, enter, leave, remove, rename_link};
 use super::txn::{Txn, exists};
 use crate::store::Read;
+use okapifs_protocol::types::level::LIMITS_LEVEL;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, VolumeId, limits};
 use okapifs_protocol::wire::mutations::{Rename, RenameMode, Reply, check_name};
 
@@ -80,10 +82,14 @@ fn check_acyclic(txn: &Txn<'_>, moved: &Entry, rename: &Rename) -> Result<(), Fa
     Ok(())
 }
 
+/// A directory cannot be moved below this depth. The limit ends the walk in a damaged tree.
+const DEPTH_MAX: usize = 1 << 20;
+
 /// Fails if `directory` is `ancestor` or is below it.
 fn check_not_below(read: &dyn Read, directory: Ino, ancestor: Ino) -> Result<(), Fail> {
     let mut at = directory;
-    for _ in 0..limits::COMMAND_RECORDS_MAX {
+    let steps = if level(read)? >= LIMITS_LEVEL { DEPTH_MAX } else { limits::COMMAND_RECORDS_MAX };
+    for _ in 0..steps {
         if at == ancestor {
             return Err(Errno::Invalid.into());
         }

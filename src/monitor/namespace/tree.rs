@@ -8,22 +8,26 @@ use super::acl;
 use super::containers;
 use super::courtesy;
 use super::encryption;
+use super::events;
 use super::fail::Fail;
 use super::file_quota;
 use super::gates;
 use super::history;
 use super::inodes::{At, change_directory, directory, entry, live, named, touch};
 use super::keys;
-use super::level::follows;
+use super::level::{follows, level};
 use super::orphans;
 use super::records::{Entry, Grant, Inode, LinkName};
 use super::sessions;
-use super::txn::{Txn, take};
+use super::txn::{Txn, exists, take};
 use super::usage;
 use crate::migrations::Rule;
+use crate::store::StoreError;
+use okapifs_protocol::types::level::STOPPAGE_LEVEL;
 use okapifs_protocol::types::{
     Attr, Errno, FileKind, Ino, SessionId, Timestamp, VolumeId, limits, sealed,
 };
+use okapifs_protocol::wire::events::EventKind;
 use okapifs_protocol::wire::mutations::{Create, Removed, Reply, TmpFile, check_name};
 
 /// Creates an inode and its directory entry.
@@ -237,7 +241,19 @@ pub(super) fn rmdir(
         return Err(Errno::NotDirectory.into());
     }
     check_empty(txn, entry.ino)?;
+    note_removed_volume(txn, at, VolumeId::of(entry.ino))?;
     remove(txn, at, (parent, name), &entry, pinners).map(Reply::Removed)
+}
+
+/// Adds an event if a directory is a volume. The deletion of a container volume has one already.
+fn note_removed_volume(txn: &mut Txn<'_>, at: At, id: VolumeId) -> Result<(), StoreError> {
+    if exists(txn, &keys::volume(id))?
+        && !exists(txn, &keys::container_volume(id))?
+        && level(txn)? >= STOPPAGE_LEVEL
+    {
+        events::add_about_volume(txn, at, EventKind::VolumeDeleted, id, "the volume was removed")?;
+    }
+    Ok(())
 }
 
 /// Fails if a directory has entries, is a live container volume, or is a volume with snapshots that

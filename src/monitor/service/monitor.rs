@@ -152,9 +152,14 @@ impl Monitor {
 /// background tasks fail. Returns the reason.
 pub(crate) async fn follow_elections(monitor: Arc<Monitor>) -> String {
     let mut status = monitor.consensus.status();
-    let mut tasks = JoinSet::new();
+    let (mut tasks, mut leaderless_since) = (JoinSet::new(), None);
     loop {
         let now = status.borrow_and_update().clone();
+        if now.leader.is_none() {
+            leaderless_since.get_or_insert(monitor.clock.monotonic());
+        } else if !now.is_leader() {
+            leaderless_since = None;
+        }
         let term = monitor.leadership.borrow().as_ref().map(|leadership| leadership.term);
         if term.is_some() && !(now.is_leader() && term == Some(now.term)) {
             monitor.end_leadership();
@@ -166,6 +171,8 @@ pub(crate) async fn follow_elections(monitor: Arc<Monitor>) -> String {
             leadership = monitor.begin_leadership(now.term), if begins => {
                 log::info!("this monitor leads, in term {}", now.term);
                 metrics::LEADS.store(true, Ordering::Relaxed);
+                let leaderless = leaderless_since.take().map(|it| monitor.clock.monotonic().saturating_sub(it));
+                leadership.note_election(leaderless.unwrap_or_default());
                 tasks.spawn(background::run(Arc::clone(&leadership)));
                 monitor.leadership.send_replace(Some(leadership));
                 continue;

@@ -31,6 +31,10 @@ pub const NESTED_LEVEL: u32 = 7;
 pub const RUNNING_TIME_LEVEL: u32 = 7;
 /// The state records the volumes in which an evicted session held grants.
 pub const EVICTED_GRANTS_LEVEL: u32 = 7;
+/// The leader answers the question whether members can stop, and logs duties and removals.
+pub const STOPPAGE_LEVEL: u32 = 7;
+/// A directory can be moved at any depth, and the extended attributes of a file have a total limit.
+pub const LIMITS_LEVEL: u32 = 7;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -24,6 +24,8 @@ pub(crate) const SYMLINK_MAX: usize = 4095;
 pub const XATTR_NAME_MAX: usize = 255;
 /// Longest value of an extended attribute, in bytes.
 pub const XATTR_VALUE_MAX: usize = 64 << 10;
+/// The most bytes in the values of all extended attributes of one file.
+pub const XATTR_VALUES_MAX: usize = 1 << 20;
 /// Largest file, in bytes (16 TiB, sparse).
 pub const FILE_BYTES_MAX: u64 = 16 << 40;
 /// The maximum number of hard links to one inode.

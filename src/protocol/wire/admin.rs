@@ -179,6 +179,9 @@ pub enum Request {
     /// Like [`Self::CreateSnapshot`], but the snapshot also covers the volumes below. Answered by
     /// [`Response::SnapshotCreated`].
     CreateNestedSnapshot { directory: Ino, name: String },
+    /// Ask what would stop working without these servers and monitors. Answered by
+    /// [`Response::Stoppage`].
+    Stoppage { members: Vec<String> },
 }
 
 /// An entry in the list of snapshots.
@@ -253,6 +256,19 @@ pub enum Response {
         /// The cursor for the next request; `None` at the end.
         next: Option<Cursor>,
     },
+    Stoppage(Stoppage),
+}
+
+/// What would stop working if some members were switched off, together with all that are down or
+/// in maintenance. A server stands for the monitors of its machine too.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
+pub struct Stoppage {
+    /// Its unreadable stripes do not include those in `volumes_without_parity`.
+    pub losses: Losses,
+    /// Paths of the volumes that would be partly unreadable, and have accepted that risk.
+    pub volumes_without_parity: Vec<String>,
+    /// The monitors that would stop, if the others could not go on without them.
+    pub needed_monitors: Vec<String>,
 }
 
 /// The further failures that the cluster can tolerate, if members that are down or may stop at any
@@ -327,13 +343,8 @@ pub const NEXT_REASON: &str = "; and ";
 
 impl Losses {
     /// Explains why these losses are unacceptable, and suggests a remedy. Returns `None` if all
-    /// data would stay readable and writable.
-    pub fn objection(&self) -> Option<String> {
-        self.objection_given(true)
-    }
-
-    /// Like [`Self::objection`], but advises waiting only if some redundancy is missing now.
-    pub fn objection_given(&self, is_degraded: bool) -> Option<String> {
+    /// data would stay readable and writable. Advises waiting only if the cluster `is_degraded`.
+    pub fn objection(&self, is_degraded: bool) -> Option<String> {
         let unsure = (self.unreadable > 0 && !self.unsure.is_empty()).then(|| {
             let have = if self.unsure.len() == 1 { "has" } else { "have" };
             format!(
@@ -371,7 +382,7 @@ impl Losses {
             Some(ServerDuty::Maintenance) => {
                 let is_missed = are_writes_missed || is_unsure || self.unreadable > now.unreadable;
                 let is_degraded = now.at_risk + now.unreadable > 0;
-                let why = self.objection_given(is_degraded).filter(|_| is_missed)?;
+                let why = self.objection(is_degraded).filter(|_| is_missed)?;
                 Some(format!("{name} must not be stopped: without it, {why}"))
             }
             _ if changes.takes_less() => {
@@ -407,7 +418,7 @@ impl Losses {
 /// Explains why the machine of these monitors cannot stop.
 pub fn without_majority(monitors: &[String]) -> String {
     format!(
-        "nothing would work while the machine is off, because {} would be down too, leaving no majority of the monitors: `okapifs status` says which other machine is down, full or in maintenance, or which monitors to add",
+        "nothing would work while the machine is off, because {} would be down too, leaving no majority of the monitors: `okapifs status` says which other machine is down, full, cut off or in maintenance, or which monitors to add",
         listed(monitors)
     )
 }
@@ -496,6 +507,9 @@ pub const SERVER_MAINTENANCE: &str = "server-maintenance";
 /// The kinds of the reasons that say that new data does not fit.
 pub const SERVERS_FULL: &str = "servers-full";
 pub const MONITORS_FULL: &str = "monitors-full";
+/// The kinds of the warnings about one server's space.
+pub const SERVER_FULL: &str = "server-full";
+pub const SERVER_NEARLY_FULL: &str = "server-nearly-full";
 /// The kind of a key without a reason: only one disk has the latest changes of the metadata.
 pub const ONE_COPY: &str = "one-copy";
 /// The kind of a key without a reason: sync(2) does not reach a mount on this host.

@@ -55,8 +55,10 @@ pub enum EventKind {
     /// Nothing on a machine answers. Its servers and monitors then get no events of their own.
     MachineDown,
     MachineBack,
-    /// A container volume was deleted.
     VolumeDeleted,
+    /// An administrator has begun or ended a server's maintenance or drain.
+    ServerDuty,
+    ServerRemoved,
 }
 
 /// An entry in the event log.

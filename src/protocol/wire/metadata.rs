@@ -372,7 +372,9 @@ pub enum Refusal {
     #[error("this machine's certificate has expired and is not renewed yet; see its log")]
     Expired,
     /// The caller was revoked.
-    #[error("this machine was revoked: it has to join again with a token from `okapifs token new`")]
+    #[error(
+        "this machine was revoked: stop its OkapiFS processes, move its directory away, and join again with a token from `okapifs token new`"
+    )]
     Revoked,
     /// The token is not accepted.
     #[error(transparent)]

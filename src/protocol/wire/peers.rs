@@ -70,6 +70,8 @@ pub enum Request {
     Recovery(recovery::Request),
     /// Ping the storage server with this name. Answered by [`Response::Pinged`].
     PingServer { server: String, address: String },
+    /// Ping the monitor with this name. Answered by [`Response::Pinged`].
+    PingMonitor { monitor: String, address: String },
 }
 
 /// Identifies the original caller of a forwarded request.
@@ -133,7 +135,7 @@ pub enum Response {
     Pinged(Echo),
 }
 
-/// The result of a monitor's ping to a storage server.
+/// The result of a monitor's ping.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Echo {
     Answered,
@@ -141,6 +143,8 @@ pub enum Echo {
     BadDisk,
     /// The text says why, and what to check.
     Unanswered(String),
+    /// The machine answers, but one of the two clocks is wrong. The text gives the times.
+    OtherTime(String),
 }
 
 /// A monitor's description of itself.

@@ -9,6 +9,7 @@ pub mod disk;
 pub mod extents;
 pub mod files;
 pub mod lock;
+pub mod log_writer;
 pub mod memory;
 pub mod mount_sync;
 #[cfg(target_env = "gnu")]

@@ -28,7 +28,7 @@ use okapifs_protocol::wire::admin::PARKED;
 use okapifs_runtime::sim::marks::LEADS;
 use okapifs_runtime::sim::net::Flaw;
 use okapifs_runtime::sim::{DiskErrors, world};
-use okapifs_tools::admin::losses::LossReport;
+use okapifs_tools::admin::losses::Verdict;
 
 /// The programs store some data first.
 const WARM_UP: Duration = Duration::from_secs(8);
@@ -161,10 +161,9 @@ impl Lasting {
         for servers in domains.take_while(|_| Instant::now() < until) {
             sleep(CHECK_INTERVAL).await;
             let before = cluster.stripes();
-            let report = LossReport::of(&cluster.admin, &servers).await;
-            let verdict = report.map(|report| report.verdict(&servers));
+            let verdict = Verdict::of(&cluster.admin, &servers).await;
             log::info!("safe-to-stop: {verdict:?}");
-            let Ok((true, answer)) = verdict else { continue };
+            let Ok(Verdict { is_safe: true, sentence: answer, .. }) = verdict else { continue };
             truth::check_readable_without(cluster, &servers, before);
             let visit = async {
                 if !is_erratic {

@@ -75,7 +75,7 @@ impl Check {
     pub async fn begin(cluster: &find::Cluster, deep: bool) -> anyhow::Result<Self> {
         let admin = Admin::connect(cluster).await?;
         wait_for_scans(&admin).await?;
-        let mut servers = Servers::new(cluster.credentials.clone(), admin.placement().await?, deep);
+        let mut servers = Servers::of(&admin, cluster.credentials.clone(), deep).await?;
         servers.connect_all(&admin).await?;
         Ok(Self {
             admin,

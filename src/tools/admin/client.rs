@@ -10,6 +10,7 @@ use super::quorum;
 use okapifs_config::find::{self, Cluster};
 use okapifs_config::node_dir::NodeDir;
 use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::level::STOPPAGE_LEVEL;
 use okapifs_protocol::types::{
     DiskRoom, Incarnation, PlacementMap, ServerId, SignedTicket, VolumeId,
 };
@@ -207,12 +208,30 @@ impl Admin {
 
     /// Returns the data that would be lost if these servers were down too.
     pub async fn losses(&self, names: &[String]) -> anyhow::Result<admin::Losses> {
-        let servers = names.to_vec();
-        let question = Request::Losses { servers };
+        let question = Request::Losses { servers: names.to_vec() };
+        payload!(self.ask_until_counted(&question).await?, Response::Losses)
+    }
+
+    /// Returns what would stop working without these servers and monitors. `level` is the cluster's.
+    pub async fn stoppage(
+        &self,
+        level: u32,
+        members: &[String],
+    ) -> anyhow::Result<admin::Stoppage> {
+        if level < STOPPAGE_LEVEL {
+            let losses = self.losses(members).await?;
+            let needed_monitors = self.outlook(members).await?.monitors_beside;
+            return Ok(admin::Stoppage { losses, needed_monitors, ..Default::default() });
+        }
+        let question = Request::Stoppage { members: members.to_vec() };
+        payload!(self.ask_until_counted(&question).await?, Response::Stoppage)
+    }
+
+    async fn ask_until_counted(&self, question: &Request) -> anyhow::Result<Response> {
         loop {
-            let answer = self.ask(&question).await;
+            let answer = self.ask(question).await;
             if !report_counting(&answer) {
-                return payload!(answer?, Response::Losses);
+                return answer;
             }
         }
     }

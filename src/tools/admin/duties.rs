@@ -7,16 +7,17 @@ use anyhow::{Context, bail};
 use super::Admin;
 use super::fleet::Fleet;
 use super::forecast::{Forecast, Work};
+use super::losses::without_parity;
 use okapifs_protocol::types::{Health, ServerChanges, ServerDuty, ServerState, Width};
 use okapifs_protocol::wire::admin::{
-    Request, SERVER_MAINTENANCE, ServerStatus, Status, reason_key, without_majority,
+    Request, SERVER_MAINTENANCE, ServerStatus, Status, Stoppage, reason_key, without_majority,
 };
 
 #[derive(Default)]
 pub struct Assigned {
     /// One sentence per server that describes the effect.
     pub sentences: Vec<String>,
-    /// The space that a drain leaves, unless `warning` is about that.
+    /// Side effects, such as the space that a drain leaves, unless `warning` is about that.
     pub notes: Vec<String>,
     pub warning: Option<String>,
 }
@@ -30,11 +31,11 @@ pub async fn assign(
     duty: ServerDuty,
 ) -> anyhow::Result<Assigned> {
     let changes = only(duty);
-    let Forecast { notes, mut warnings } = match duty {
+    let Forecast { mut notes, mut warnings } = match duty {
         ServerDuty::Drain => Forecast::of(admin, Work::Servers(names, changes)).await,
         ServerDuty::Serve | ServerDuty::Maintenance => Forecast::default(),
     };
-    refuse_if_needed(admin, name, names, changes).await?;
+    let stoppage = refuse_if_needed(admin, name, names, changes).await?;
     let Fleet { status, reason_keys, .. } = Fleet::of(admin).await?;
     let servers = || status.servers.iter().filter(|it| names.contains(&it.name));
     let draining =
@@ -62,8 +63,9 @@ pub async fn assign(
         warnings.extend(why_draining_waits(&admin.status().await?, names));
     }
     if duty == ServerDuty::Maintenance {
-        let needed = admin.outlook(names).await?.monitors_beside;
-        warnings.extend((!needed.is_empty()).then(|| without_majority(&needed)));
+        let Stoppage { needed_monitors: needed, volumes_without_parity, .. } = &stoppage;
+        warnings.extend((!needed.is_empty()).then(|| without_majority(needed)));
+        notes.extend((!volumes_without_parity.is_empty()).then(|| without_parity(&stoppage)));
     }
     let warning = (!warnings.is_empty()).then(|| warnings.join("\n"));
     Ok(Assigned { sentences: names.iter().map(sentence).collect(), notes, warning })
@@ -126,14 +128,17 @@ async fn refuse_if_needed(
     name: &str,
     names: &[String],
     changes: ServerChanges,
-) -> anyhow::Result<()> {
-    if changes.takes_less() {
-        let (now, without) = (admin.losses(&[]).await?, admin.losses(names).await?);
-        if let Some(why) = without.objection_to(name, changes, &now) {
-            bail!("{why}");
-        }
+) -> anyhow::Result<Stoppage> {
+    if !changes.takes_less() {
+        return Ok(Stoppage::default());
     }
-    Ok(())
+    let fleet = Fleet::of(admin).await?;
+    let level = fleet.status.level;
+    let (now, without) = (admin.stoppage(level, &[]).await?, admin.stoppage(level, names).await?);
+    match without.losses.objection_to(fleet.label(name), changes, &now.losses) {
+        Some(why) => bail!("{why}"),
+        None => Ok(without),
+    }
 }
 
 /// Changes all of these servers or none.

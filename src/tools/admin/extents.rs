@@ -6,8 +6,8 @@ use std::path::Path;
 use anyhow::{Context, bail};
 
 use super::{Admin, unexpected};
-use okapifs_protocol::types::{Ino, PlacementMap, ServerId};
-use okapifs_protocol::wire::admin::{Request, Response};
+use okapifs_protocol::types::{Ino, ServerId};
+use okapifs_protocol::wire::admin::{Request, Response, ServerStatus};
 use okapifs_protocol::wire::queries::{Extents, MapSlice};
 
 /// Returns a file's metadata, without following a symbolic link.
@@ -44,14 +44,13 @@ pub async fn slice(admin: &Admin, file: &Path, ino: Ino, offset: u64) -> anyhow:
     }
 }
 
-/// Describes a server for the user: its ID, failure domain and address.
-pub fn server_text(placement: &PlacementMap, id: ServerId) -> String {
-    let server = placement.servers.iter().find(|server| server.id == id);
-    server.map_or_else(
-        || format!("server {id}"),
+/// Describes a server for the user: its name, failure domain and address.
+pub fn server_text(servers: &[ServerStatus], id: ServerId) -> String {
+    servers.iter().find(|server| server.id == id).map_or_else(
+        || format!("the removed server {id}"),
         |server| {
             let fast = if server.is_fast() { ", fast" } else { "" };
-            format!("server {id} ({}, {}{fast})", server.domain, server.address)
+            format!("{} ({}, {}{fast})", server.name, server.domain, server.address)
         },
     )
 }

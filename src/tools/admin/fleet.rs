@@ -12,7 +12,7 @@ use okapifs_protocol::types::timing::SUSPECT_TIMEOUT;
 use okapifs_protocol::types::{DiskRoom, Health, MonitorRole, ServerId, ServerState};
 use okapifs_protocol::wire::admin::{
     DISK_ERRORS, NEW_LEADER, NO_SENTINEL, ONE_COPY, Outlook, Overview, Request, Response,
-    SERVER_UNREACHABLE, ServerStatus, Status, reason_key, reason_kind,
+    SERVER_UNREACHABLE, ServerStatus, Status, listed, reason_key, reason_kind,
 };
 use okapifs_protocol::wire::machines::{ID_PREFIX, Liveness, Machine};
 use okapifs_protocol::wire::registry::Registry;
@@ -116,6 +116,12 @@ impl Fleet {
         self.machines().into_iter().find(|machine| machine.id == id)
     }
 
+    /// Returns a typed name for use in a message: a machine's ID is replaced with its name.
+    pub(super) fn label<'a>(&'a self, typed: &'a str) -> &'a str {
+        let machine = typed.strip_prefix(ID_PREFIX).and_then(|id| self.machine(id));
+        machine.map_or(typed, |machine| machine.name)
+    }
+
     pub fn serving(&self) -> Vec<Machine<'_>> {
         self.machines().into_iter().filter(Machine::serves).collect()
     }
@@ -136,9 +142,18 @@ impl Fleet {
                 Err(error) => return format!("cannot determine the fault tolerance: {error:#}"),
             }
         }
-        let unprotected = volumes.into_iter().filter(|volume| volume.parity == 0);
-        let unprotected: Vec<String> = unprotected.map(|volume| volume.path).collect();
-        summary::spare(&self.status, &self.serving(), outlook, &unprotected)
+        let with_parity = |parity| {
+            let found = volumes.iter().filter(move |volume| volume.parity == parity);
+            Vec::from_iter(found.map(|volume| volume.path.clone()))
+        };
+        let sentence = summary::spare(&self.status, &self.serving(), outlook, &with_parity(0));
+        let least = volumes.iter().map(|volume| volume.parity).filter(|it| *it > 0).min();
+        match least.filter(|least| *least < self.status.width.parity) {
+            Some(least) => {
+                format!("{sentence}; the parity of {} is only {least}", listed(&with_parity(least)))
+            }
+            None => sentence,
+        }
     }
 
     /// Returns one row for each machine, and one more for each of its further disks.

@@ -1,127 +1,108 @@
-//! Reports which data would be lost without a given set of servers.
-//!
-//! The same query serves two purposes: to check that a machine can be restarted without disruption,
-//! and to estimate the loss from a disaster such as a fire.
+//! Reports what the cluster would lack without some servers: to check that a machine can be
+//! restarted without disruption, or to estimate the loss from a disaster such as a fire.
 
 use super::fleet::Fleet;
 use super::{Admin, machines, payload};
-use okapifs_config::find;
 use okapifs_protocol::types::space::reboot_grace;
 use okapifs_protocol::types::{Ino, ServerDuty};
 use okapifs_protocol::wire::admin::{
-    Losses, MONITORS_FULL, NEXT_REASON, Request, Response, SERVERS_FULL, counted, listed,
+    Losses, MONITORS_FULL, NEXT_REASON, Request, Response, SERVERS_FULL, Stoppage, counted, listed,
     reason_kind, without_majority,
 };
 use okapifs_text::print;
 
-/// The data that would be lost, with the paths of the example files.
-pub struct LossReport {
+/// Says whether machines, servers or monitors can be stopped.
+#[derive(Debug)]
+pub struct Verdict {
+    pub is_safe: bool,
+    pub sentence: String,
     pub losses: Losses,
-    unreadable: Vec<String>,
-    at_risk: Vec<String>,
-    /// The monitors on these servers' machines, if the majority depends on them.
-    monitors_beside: Vec<String>,
-    /// Whether no other server is left, except lent ones.
-    is_everything: bool,
-    /// Whether stripes are at risk, or other servers are in maintenance.
-    is_degraded: bool,
-    /// Whether some writes lack space already.
-    is_full: bool,
 }
 
-async fn paths(admin: &Admin, inos: &[Ino]) -> anyhow::Result<Vec<String>> {
+impl Verdict {
+    pub async fn of(admin: &Admin, typed: &[String]) -> anyhow::Result<Self> {
+        let fleet = Fleet::of(admin).await?;
+        let members = &machines::to_stop(&fleet, typed)?;
+        let stoppage = admin.stoppage(fleet.status.level, members).await?;
+        let names = listed(&Vec::from_iter(typed.iter().map(|name| fleet.label(name))));
+        let objections = objections(&fleet, members, &stoppage);
+        let mut kinds = fleet.reason_keys.iter().filter_map(|key| reason_kind(key));
+        let mut sentence = if !objections.is_empty() {
+            format!("no: without {names}, {}", objections.join(NEXT_REASON))
+        } else if kinds.any(|kind| [SERVERS_FULL, MONITORS_FULL].contains(&kind)) {
+            format!(
+                "yes: everything can be read without {names}; writes already lack space, see `okapifs status`"
+            )
+        } else {
+            format!("yes: everything can be read and written without {names}")
+        };
+        if objections.is_empty() && !stoppage.volumes_without_parity.is_empty() {
+            sentence += &format!(", except that {}", without_parity(&stoppage));
+        }
+        Ok(Self { is_safe: objections.is_empty(), sentence, losses: stoppage.losses })
+    }
+}
+
+fn objections(fleet: &Fleet, members: &[String], stoppage: &Stoppage) -> Vec<String> {
+    let others = || fleet.status.servers.iter().filter(|one| !members.contains(&one.name));
+    if others().all(|one| one.is_lent()) {
+        let why = "nothing could be read or written, because that is where all the data is. To stop the whole cluster, run `okapifs down DIR`";
+        return vec![why.to_owned()];
+    }
+    let is_degraded =
+        fleet.status.stripes.at_risk > 0 || others().any(|one| one.duty == ServerDuty::Maintenance);
+    let needed = &stoppage.needed_monitors;
+    let has_server = others().count() < fleet.status.servers.len();
+    let advice = if has_server { "; or stop only the server" } else { "" };
+    let of_votes = (!needed.is_empty()).then(|| without_majority(needed) + advice);
+    stoppage.losses.objection(is_degraded).into_iter().chain(of_votes).collect()
+}
+
+/// Names the volumes that have accepted to be unreadable during a stop.
+pub(super) fn without_parity(stoppage: &Stoppage) -> String {
+    let volumes = listed(&stoppage.volumes_without_parity);
+    format!("some files in {volumes} cannot be read meanwhile, because they have no parity")
+}
+
+/// Returns the data that would be lost if these servers or machines failed.
+pub async fn of_failure(admin: &Admin, typed: &[String]) -> anyhow::Result<Losses> {
+    admin.losses(&machines::servers(&Fleet::of(admin).await?, typed)?).await
+}
+
+/// Prints the details of some losses, with examples of the affected files.
+pub async fn explain(admin: &Admin, losses: &Losses) -> anyhow::Result<()> {
+    if !losses.volumes_full.is_empty() {
+        print::line(format_args!(
+            "(writers first wait up to {} minutes for a server to return; then history is dropped, or they fail)",
+            reboot_grace().as_secs() / 60
+        ));
+    }
+    for name in &losses.unsure {
+        print::line(format_args!(
+            "({name} has yet to report its shards or to answer a ping, so it was not counted: try again later)"
+        ));
+    }
+    list(admin, "could not be read, among others", &losses.files_unreadable).await?;
+    if losses.at_risk > 0 {
+        print::line(format_args!(
+            "{} would have no redundancy until those servers are back or rebuilt",
+            counted(losses.at_risk, "stripe")
+        ));
+        list(admin, "they hold these files, among others", &losses.files_at_risk).await?;
+    }
+    Ok(())
+}
+
+async fn list(admin: &Admin, heading: &str, inos: &[Ino]) -> anyhow::Result<()> {
     if inos.is_empty() {
-        return Ok(Vec::new());
+        return Ok(());
     }
     let paths = payload!(admin.ask(&Request::Paths(inos.to_vec())).await?, Response::Paths)?;
-    let named = paths.into_iter().flatten();
-    Ok(named.map(|path| String::from_utf8_lossy(&path).into_owned()).collect())
-}
-
-impl LossReport {
-    pub async fn of(admin: &Admin, names: &[String]) -> anyhow::Result<Self> {
-        let fleet = Fleet::of(admin).await?;
-        let servers = &machines::servers(&fleet, names)?;
-        let others = || fleet.status.servers.iter().filter(|one| !servers.contains(&one.name));
-        let is_everything = others().all(|one| one.is_lent());
-        let is_degraded = fleet.status.stripes.at_risk > 0
-            || others().any(|one| one.duty == ServerDuty::Maintenance);
-        let mut kinds = fleet.reason_keys.iter().filter_map(|key| reason_kind(key));
-        let is_full = kinds.any(|kind| [SERVERS_FULL, MONITORS_FULL].contains(&kind));
-        let losses = admin.losses(servers).await?;
-        let unreadable = paths(admin, &losses.files_unreadable).await?;
-        let at_risk = paths(admin, &losses.files_at_risk).await?;
-        let monitors_beside = admin.outlook(servers).await?.monitors_beside;
-        Ok(Self {
-            losses,
-            unreadable,
-            at_risk,
-            monitors_beside,
-            is_everything,
-            is_degraded,
-            is_full,
-        })
-    }
-
-    /// Returns whether the servers can be stopped safely, and a sentence that says so.
-    pub fn verdict(&self, servers: &[String]) -> (bool, String) {
-        let names = listed(servers);
-        if self.is_everything {
-            let why = "nothing could be read or written, because that is where all the data is. To stop the whole cluster, run `okapifs down DIR`";
-            return (false, format!("no: without {names}, {why}"));
+    for (at, path) in paths.iter().flatten().enumerate() {
+        if at == 0 {
+            print::line(format_args!("{heading}:"));
         }
-        let reasons = [self.losses.objection_given(self.is_degraded), self.machines_objection()];
-        match reasons.into_iter().flatten().collect::<Vec<_>>().as_slice() {
-            [] if self.is_full => (
-                true,
-                format!(
-                    "yes: everything can be read without {names}; writes already lack space, see `okapifs status`"
-                ),
-            ),
-            [] => (true, format!("yes: everything can be read and written without {names}")),
-            reasons => (false, format!("no: without {names}, {}", reasons.join(NEXT_REASON))),
-        }
+        print::line(format_args!("  {}", String::from_utf8_lossy(path)));
     }
-
-    /// Objects if the monitors would lose their majority. The user is probably about to restart a
-    /// machine, which stops more than its servers.
-    fn machines_objection(&self) -> Option<String> {
-        let needed = &self.monitors_beside;
-        (!needed.is_empty())
-            .then(|| format!("{}; or stop only the server", without_majority(needed)))
-    }
-
-    pub fn explain(&self) {
-        if !self.losses.volumes_full.is_empty() {
-            print::line(format_args!(
-                "(writers first wait up to {} minutes for a server to return; then history is dropped, or they fail)",
-                reboot_grace().as_secs() / 60
-            ));
-        }
-        for name in &self.losses.unsure {
-            print::line(format_args!(
-                "({name} has yet to report its shards or to answer a ping, so it was not counted: try again later)"
-            ));
-        }
-        list("could not be read, among others", &self.unreadable);
-        if self.losses.at_risk > 0 {
-            print::line(format_args!(
-                "{} would have no redundancy until those servers are back or rebuilt",
-                counted(self.losses.at_risk, "stripe")
-            ));
-            list("they hold these files, among others", &self.at_risk);
-        }
-    }
-}
-
-fn list(what: &str, paths: &[String]) {
-    if !paths.is_empty() {
-        print::line(format_args!("{what}:"));
-        paths.iter().for_each(|path| print::line(format_args!("  {path}")));
-    }
-}
-
-pub fn ask(servers: &[String], cluster: Option<&str>) -> anyhow::Result<LossReport> {
-    let cluster = find::cluster(cluster)?;
-    super::run(&cluster, async |admin| LossReport::of(admin, servers).await)
+    Ok(())
 }

@@ -6,13 +6,20 @@ use super::agent_link::AgentLink;
 use super::client::unless_forbidden;
 use super::fleet::Fleet;
 use super::unequal::Unequal;
-use super::{Admin, mirrors};
+use super::volumes::stored_width;
+use super::{Admin, mirrors, payload};
 use okapifs_config::find;
 use okapifs_config::node_dir::NodeDir;
-use okapifs_protocol::wire::admin::Outlook;
+use okapifs_protocol::types::{VolumeId, Width};
+use okapifs_protocol::wire::admin::{
+    Outlook, Request, Response, SERVER_FULL, SERVER_NEARLY_FULL, SERVERS_FULL, reason_kind,
+};
 use okapifs_protocol::wire::agent::{UnitState, UnitStatus};
 use okapifs_protocol::wire::mirrors::Mirror;
 use okapifs_text::print;
+
+/// The most snapshots that the report names.
+const SNAPSHOTS_MAX: usize = 3;
 
 pub struct Report {
     pub fleet: Fleet,
@@ -21,12 +28,27 @@ pub struct Report {
     pub mirrors: Vec<Mirror>,
     pub unequal: Vec<Unequal>,
     pub units: Vec<UnitStatus>,
+    /// See [`Volume::narrowed`](super::volumes::Volume::narrowed), for the root volume.
+    pub narrowed: Option<Width>,
+    /// The oldest named snapshots, each with its volume, if a server is short of space.
+    pub snapshots: Vec<String>,
 }
 
 impl Report {
     pub async fn of(admin: &Admin, cluster: &find::Cluster) -> anyhow::Result<Self> {
         let fleet = Fleet::of(admin).await?;
+        let own = Width { data: fleet.status.width.data, parity: fleet.status.width.parity };
+        let stored = stored_width(&admin.placement().await?, VolumeId::ROOT, &[]);
+        let mut kinds = fleet.reason_keys.iter().filter_map(|key| reason_kind(key));
+        let is_short =
+            kinds.any(|kind| [SERVERS_FULL, SERVER_FULL, SERVER_NEARLY_FULL].contains(&kind));
         Ok(Self {
+            narrowed: stored.filter(|stored| *stored != own),
+            snapshots: if is_short {
+                unless_forbidden(named_snapshots(admin).await)?
+            } else {
+                Vec::new()
+            },
             unequal: Unequal::all(admin, &fleet.status).await?,
             fleet,
             outlook: unless_forbidden(admin.outlook(&[]).await.map(Some))?,
@@ -44,6 +66,16 @@ impl Report {
         json["unequal"] = json!(self.unequal);
         json
     }
+}
+
+async fn named_snapshots(admin: &Admin) -> anyhow::Result<Vec<String>> {
+    let mut all = payload!(admin.ask(&Request::Snapshots).await?, Response::Snapshots)?;
+    // The names of automatic snapshots are times.
+    all.retain(|it| !it.name.starts_with(|first: char| first.is_ascii_digit()));
+    all.sort_by_key(|it| it.time);
+    let others = all.split_off(all.len().min(SNAPSHOTS_MAX)).len();
+    let named = all.iter().map(|it| format!("{} of {}", it.name, it.volume));
+    Ok(named.chain((others > 0).then(|| format!("{others} more"))).collect())
 }
 
 /// Returns the units of this machine's agent, if the cluster was selected by the agent's directory

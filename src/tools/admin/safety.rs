@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::extents::server_text;
 use okapifs_protocol::types::{PlacementMap, ServerDuty, ServerId, ServerState, StripeRecord};
-use okapifs_protocol::wire::admin::counted;
+use okapifs_protocol::wire::admin::{ServerStatus, counted};
 use okapifs_protocol::wire::shards::ShardId;
 
 /// The fault tolerance of a set of stripes.
@@ -86,23 +86,23 @@ impl Safety {
         }
     }
 
-    pub fn reasons(&self, placement: &PlacementMap) -> Vec<String> {
+    pub fn reasons(&self, servers: &[ServerStatus]) -> Vec<String> {
         let mut reasons = Vec::new();
         for (&id, &missed) in &self.away {
             let stripes = counted(missed, "stripe");
-            let server = placement.servers.iter().find(|server| server.id == id);
+            let server = servers.iter().find(|server| server.id == id);
             let waits = match server.map(|server| server.duty) {
                 Some(ServerDuty::Maintenance) => "is in maintenance: nothing is rebuilt meanwhile",
                 _ => {
                     "is away: unless it returns, its shards are rebuilt on other servers, if there are any"
                 }
             };
-            reasons.push(format!("{} {waits} ({stripes})", server_text(placement, id)));
+            reasons.push(format!("{} {waits} ({stripes})", server_text(servers, id)));
         }
         for (&id, &stripes) in &self.scanning {
             reasons.push(format!(
                 "{} is scanning its disk: its shards count when the scan has ended ({})",
-                server_text(placement, id),
+                server_text(servers, id),
                 counted(stripes, "stripe")
             ));
         }
@@ -165,11 +165,11 @@ mod tests {
         let none = BTreeSet::new();
         let all_well = Safety::of(stripes.iter(), 2, &placement(0), &none, &[].into(), &[].into());
         assert_eq!(all_well.spare, Some(2));
-        assert!(all_well.reasons(&placement(0)).is_empty());
+        assert!(all_well.reasons(&[]).is_empty());
         let damaged = BTreeSet::from([ShardId { stripe: StripeId(2), index: ShardIndex(0) }]);
         let worse = Safety::of(stripes.iter(), 2, &placement(4), &damaged, &[].into(), &[].into());
         assert_eq!((worse.spare, worse.damaged), (Some(0), 1));
-        assert_eq!(worse.reasons(&placement(4)).len(), 2);
+        assert_eq!(worse.reasons(&[]).len(), 2);
         assert!(worse.sentence().starts_with("it cannot lose another server"));
         let mut announced = placement(4);
         announced.servers[0].duty = ServerDuty::Maintenance;
@@ -182,13 +182,13 @@ mod tests {
         let scanned =
             Safety::of(stripes.iter(), 2, &placement(0), &none, &[ServerId(4)].into(), &[].into());
         assert_eq!(scanned.spare, all_well.spare.map(|spare| spare - 1));
-        assert!(scanned.reasons(&placement(0))[0].contains("is scanning its disk"));
+        assert!(scanned.reasons(&[])[0].contains("is scanning its disk"));
         let doubted =
             Safety::of(stripes.iter(), 2, &placement(0), &none, &[].into(), &[ServerId(4)].into());
         assert_eq!(doubted.spare, scanned.spare);
         let narrow = Safety::of(stripes.iter(), 3, &placement(0), &none, &[].into(), &[].into());
-        assert!(narrow.reasons(&placement(0))[0].starts_with("2 stripes with less parity"));
+        assert!(narrow.reasons(&[])[0].starts_with("2 stripes with less parity"));
         let bare = Safety::of(stripes.iter(), 0, &placement(0), &none, &[].into(), &[].into());
-        assert!(bare.reasons(&placement(0))[0].starts_with("its volume asks for no parity"));
+        assert!(bare.reasons(&[])[0].starts_with("its volume asks for no parity"));
     }
 }

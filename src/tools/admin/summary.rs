@@ -136,7 +136,8 @@ pub fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
     }
     lines.extend(fast_servers(status));
     lines.extend(scans(status));
-    lines.extend(status.rebuild.iter().map(rebuilding).chain(status.balance.iter().map(balancing)));
+    lines.extend(status.rebuild.iter().map(|rebuild| rebuilding(status, rebuild)));
+    lines.extend(status.balance.iter().map(balancing));
     lines
 }
 
@@ -195,10 +196,13 @@ pub fn away(Away { name, since, until }: &Away) -> String {
 }
 
 /// Describes the progress of the rebuild in one line.
-fn rebuilding(rebuild: &RebuildStatus) -> String {
+fn rebuilding(status: &Status, rebuild: &RebuildStatus) -> String {
     let RebuildStatus { shards_left, shards_done, bytes_per_second, seconds_left, .. } = rebuild;
     let pace = pace(*bytes_per_second, *seconds_left);
-    format!("rebuilding: {} to go, {shards_done} done, {pace}", counted(*shards_left, "shard"))
+    let is_drain = status.stripes.missing_shards == 0
+        && status.servers.iter().any(|server| server.duty == ServerDuty::Drain);
+    let work = if is_drain { "draining" } else { "rebuilding" };
+    format!("{work}: {} to go, {shards_done} done, {pace}", counted(*shards_left, "shard"))
 }
 
 /// Describes the progress of rebalancing in one line.

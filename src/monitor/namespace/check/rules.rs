@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use super::super::extents::overlapping;
-
 use super::super::keys::{self, Fields, IdKind, Keyed};
 use super::super::orphans::NOBODY;
 use super::super::records::{
@@ -32,6 +31,8 @@ pub(super) struct Look<'a> {
     pub(super) problems: Vec<String>,
     snapshots: Vec<(VolumeId, OpSeq)>,
     windows: Windows,
+    /// The directories that are known to be below the root.
+    rooted: BTreeSet<Ino>,
 }
 
 fn is<R: Keyed>(key: &[u8]) -> bool {
@@ -42,7 +43,14 @@ impl<'a> Look<'a> {
     pub(super) fn new(read: &'a dyn Read, sums: &'a mut Sums) -> Result<Self, StoreError> {
         let snapshots = scan(read, &keys::all::<Snapshot>()).map(|found| found.map(|(id, _)| id));
         let snapshots = snapshots.collect::<Result<_, _>>()?;
-        Ok(Self { read, sums, problems: Vec::new(), snapshots, windows: Windows::default() })
+        Ok(Self {
+            read,
+            sums,
+            problems: Vec::new(),
+            snapshots,
+            windows: Windows::default(),
+            rooted: [Ino::ROOT].into(),
+        })
     }
 
     /// Checks one record.
@@ -291,18 +299,16 @@ impl<'a> Look<'a> {
         Ok(())
     }
 
-    fn is_below_root(&self, ino: Ino) -> Result<bool, StoreError> {
-        let mut at = ino;
-        for _ in 0..limits::COMMAND_RECORDS_MAX {
-            if at == Ino::ROOT {
-                return Ok(true);
-            }
+    fn is_below_root(&mut self, ino: Ino) -> Result<bool, StoreError> {
+        let (mut at, mut passed) = (ino, BTreeSet::new());
+        while !self.rooted.contains(&at) {
             match get(self.read, &keys::inode(at))? {
-                Some(inode) => at = inode.parent,
-                None => return Ok(false),
+                Some(inode) if passed.insert(at) => at = inode.parent,
+                _ => return Ok(false),
             }
         }
-        Ok(false)
+        self.rooted.extend(passed);
+        Ok(true)
     }
 
     fn orphan(&mut self, ((session, ino), _): <Orphan as Pairs>::Parsed) -> Checked {

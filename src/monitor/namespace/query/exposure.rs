@@ -35,6 +35,8 @@ pub struct Figures {
     pub stripes: StripesStatus,
     /// See [`to_spare`](super::to_spare).
     pub to_spare: u8,
+    /// How many of the unreadable stripes are in volumes that ask for no parity.
+    pub without_parity: u64,
 }
 
 impl Figures {
@@ -46,7 +48,7 @@ impl Figures {
         outage: &Outage,
     ) -> Result<Self, StoreError> {
         let healthy = Exposure::healthy(read, counts)?;
-        let Self { mut stripes, mut to_spare } = healthy.figures();
+        let Self { mut stripes, mut to_spare, without_parity } = healthy.figures();
         let lost = outage.lost.count() as u64;
         stripes.missing_shards += lost;
         stripes.at_risk += lost;
@@ -63,7 +65,7 @@ impl Figures {
             stripes.missing_shards += stripes.total * outage.servers.len() as u64;
         }
         stripes.at_risk = stripes.at_risk.min(stripes.total);
-        Ok(Self { stripes, to_spare })
+        Ok(Self { stripes, to_spare, without_parity })
     }
 }
 
@@ -198,15 +200,27 @@ impl Exposure {
             stripes.at_risk += if self.lacks_parity(kind) { 0 } else { count };
             stripes.unreadable += if missing > kind.parity.into() { count } else { 0 };
         }
+        let without_parity = self.without_parity().values().sum();
         if self.uncounted() > 0 {
             stripes.at_risk = self.total;
-            return Figures { stripes, to_spare: 0 };
+            return Figures { stripes, to_spare: 0, without_parity };
         }
         let all = self.counted.keys().map(|kind| (*kind, 0)).chain(self.affected.keys().copied());
         let left = all.filter_map(|(kind, missing)| self.parity_left(kind, missing));
         // An empty cluster reports the tolerance that its first data will have.
         let root = self.required.get(&VolumeId::ROOT).copied();
-        Figures { stripes, to_spare: left.chain(root).min().unwrap_or(0) }
+        Figures { stripes, to_spare: left.chain(root).min().unwrap_or(0), without_parity }
+    }
+
+    /// Returns the number of unreadable stripes in each volume that asks for no parity.
+    pub(crate) fn without_parity(&self) -> BTreeMap<VolumeId, u64> {
+        let mut volumes = BTreeMap::new();
+        for ((kind, _), count) in &self.affected {
+            if kind.parity == 0 && !self.required.contains_key(&kind.volume) {
+                *volumes.entry(kind.volume).or_default() += count;
+            }
+        }
+        volumes
     }
 
     /// Returns the stripes that are unreadable or cannot lose another shard, with example files.

@@ -84,7 +84,7 @@ pub use outage::Outage;
 pub(crate) use outage::{LostShards, ShardSet};
 pub use rebuild::{Absences, Impaired, Walk, crowded, held_by, impaired, moves, stripe};
 pub(crate) use rebuild::{oldest_on, stale_copies};
-pub use risk::{losses, stripes_status, to_spare};
+pub use risk::{losses, stripes_status, to_spare, without_parity};
 pub(crate) use shards::{
     Comparison, bytes_to_delete, compare, is_deleting, is_placed_on, leased_stripes, next_stripe,
     ordered_by, range_closed, shard_bytes,

@@ -81,6 +81,21 @@ pub fn to_spare(read: &dyn Read, away: &BTreeSet<ServerId>, lost: &Lost) -> Resu
     Ok(spare.unwrap_or(0))
 }
 
+/// Returns how many of the unreadable stripes are in volumes that ask for no parity.
+pub fn without_parity(
+    read: &dyn Read,
+    away: &BTreeSet<ServerId>,
+    lost: &Lost,
+) -> Result<u64, StoreError> {
+    let (required, mut count) = (required_parity(read)?, 0);
+    for stripe in live(read) {
+        let Stripe { record, volume, .. } = stripe?;
+        let is_accepted = record.width.parity == 0 && !required.contains_key(&volume);
+        count += u64::from(is_accepted && missing(&record, away, lost).next().is_some());
+    }
+    Ok(count)
+}
+
 /// Returns the parity that each volume requires now, omitting the volumes that require none.
 pub(super) fn required_parity(read: &dyn Read) -> Result<BTreeMap<VolumeId, u8>, StoreError> {
     let volumes = scan(read, &keys::all::<Volume>());

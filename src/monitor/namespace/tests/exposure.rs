@@ -51,7 +51,7 @@ fn risk(world: &World) -> (u64, u8) {
     let (read, outage) = (&world.store, &Outage::default());
     assert!(check_outage(world, outage));
     let exposure = Exposure::from_counts(read, Some(&scanned(read)), outage).unwrap();
-    let Figures { stripes, to_spare } = exposure.unwrap().figures();
+    let Figures { stripes, to_spare, .. } = exposure.unwrap().figures();
     (stripes.at_risk, to_spare)
 }
 
@@ -66,7 +66,11 @@ fn check_outage(world: &World, outage: &Outage) -> bool {
     let (read, counts) = (&world.store, scanned(&world.store));
     let (servers, lost) = (&outage.servers, &outage.lost.to_set());
     let stripes = query::stripes_status(read, servers, lost).unwrap();
-    let figures = Figures { stripes, to_spare: query::to_spare(read, servers, lost).unwrap() };
+    let figures = Figures {
+        stripes,
+        to_spare: query::to_spare(read, servers, lost).unwrap(),
+        without_parity: query::without_parity(read, servers, lost).unwrap(),
+    };
     let expected = (figures, query::losses(read, servers, lost).unwrap());
     let told = |exposure: Exposure| (exposure.figures(), exposure.losses(read).unwrap());
 
@@ -148,7 +152,7 @@ fn without_counts_no_stripe_is_known_to_be_safe() {
         let exposure = Exposure::from_counts(&world.store, None, &Outage::default());
         let exposure = exposure.unwrap().expect("it needs no walk");
         assert_eq!(exposure.losses(&world.store).unwrap(), Default::default());
-        let Figures { stripes, to_spare } = exposure.figures();
+        let Figures { stripes, to_spare, .. } = exposure.figures();
         (stripes.at_risk, stripes.missing_shards, to_spare)
     };
     assert_eq!(uncounted(&world), (0, 0, 1));

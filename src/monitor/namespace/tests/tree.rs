@@ -326,3 +326,28 @@ fn names_with_equal_hashes_are_all_listed() {
 fn raw_entry(dir: Ino, hash: u64, name: &[u8]) -> Vec<u8> {
     [b"D/", dir.0.to_be_bytes().as_slice(), &hash.to_be_bytes(), name].concat()
 }
+
+#[test]
+fn the_extended_attributes_of_a_file_have_a_total_limit() {
+    let mut world = World::new(1);
+    let ino = world.file(0, "f");
+    let mut set = |number: usize, bytes: usize| {
+        let (name, value) = (format!("user.{number}").into(), vec![7; bytes]);
+        let op = Op::SetXattr { ino, name, value, mode: XattrMode::Set, takes_setgid: false };
+        world.op(0, op).map(drop)
+    };
+    let count = limits::XATTR_VALUES_MAX / limits::XATTR_VALUE_MAX;
+    (0..count).for_each(|number| set(number, limits::XATTR_VALUE_MAX).unwrap());
+    assert_eq!(set(count, 1), Err(Errno::NoSpace));
+    assert_eq!((set(0, limits::XATTR_VALUE_MAX - 1), set(count, 1)), (Ok(()), Ok(())));
+}
+
+#[test]
+fn a_very_deep_tree_is_not_damaged_and_takes_renames() {
+    let mut world = World::new(1);
+    let bottom =
+        (0..limits::COMMAND_RECORDS_MAX + 100).fold(ROOT, |up, _| world.directory(up, "d"));
+    world.directory(ROOT, "other");
+    world.op(0, rename(ROOT, "other", bottom, "other", RenameMode::Replace)).unwrap();
+    assert_eq!(check_in_portions(&world.store, 5000), [""; 0]);
+}

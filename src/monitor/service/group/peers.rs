@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::links::Links;
 use super::part_files;
-use super::ping::ping;
+use super::ping::{ping_monitor, ping_server};
 use crate::namespace::command::{Action, Command, Outcome};
 use crate::namespace::query;
 use crate::namespace::records::{self, MonitorState};
@@ -107,7 +107,11 @@ impl Peers {
             }
             Request::PingServer { server, address } => match self.removed(name) {
                 Some(removed) => removed,
-                None => Response::Pinged(ping(&self.credentials, &server, &address).await),
+                None => Response::Pinged(ping_server(&self.credentials, &server, &address).await),
+            },
+            Request::PingMonitor { monitor, address } => match self.removed(name) {
+                Some(removed) => removed,
+                None => Response::Pinged(ping_monitor(&self.credentials, &monitor, &address).await),
             },
             // The `Dispatcher` sends these here only if this monitor has no state yet, and so
             // cannot lead, or if the sender was removed and may no longer forward calls.

@@ -1,4 +1,4 @@
-//! Tests the path from this monitor to a storage server.
+//! Tests the path from this monitor to a storage server or to another monitor.
 
 use std::time::Duration;
 
@@ -7,43 +7,58 @@ use tokio::time::Instant;
 
 use okapifs_protocol::crypto::{Credentials, Role};
 use okapifs_protocol::types::Incarnation;
-use okapifs_protocol::wire::peers::Echo;
+use okapifs_protocol::wire::peers::{self, Echo};
 use okapifs_protocol::wire::shards::{Refusal, Request, Response};
 use okapifs_protocol::wire::{decode, encode};
-use okapifs_runtime::net::rpc::{CallError, Connection};
+use okapifs_runtime::net::rpc::{CallError, ConnectError, Connection};
 
 /// How long connecting and the ping may take together.
 pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The payload is larger than a jumbo frame, so a path that loses large packets fails the test.
 static PAYLOAD: [u8; 16 << 10] = [0; _];
 
-/// Pings a server on a new connection, because firewalls usually let established ones pass.
-pub(crate) async fn ping(credentials: &Credentials, name: &str, address: &str) -> Echo {
-    match exchange(credentials, name, address).await {
-        Ok(Response::Refused(Refusal::Disk)) => Echo::BadDisk,
+pub(crate) async fn ping_server(credentials: &Credentials, name: &str, address: &str) -> Echo {
+    let reply = exchange(credentials, (Role::Server, name, address), encode(&Request::Ping)).await;
+    match reply.map(|reply| decode(&reply)) {
+        Ok(Ok(Response::Refused(Refusal::Disk))) => Echo::BadDisk,
         // A server refuses pings during its scan, which also shows that the path works.
-        Ok(_) => Echo::Answered,
-        Err(why) => Echo::Unanswered(why),
+        Ok(Ok(_)) => Echo::Answered,
+        Ok(Err(error)) => Echo::Unanswered(error.to_string()),
+        Err(failure) => failure,
     }
 }
 
+pub(crate) async fn ping_monitor(credentials: &Credentials, name: &str, address: &str) -> Echo {
+    let question = encode(&peers::Request::Who);
+    let reply = exchange(credentials, (Role::Monitor, name, address), question).await;
+    reply.err().unwrap_or(Echo::Answered)
+}
+
+/// Asks on a new connection, because firewalls usually let established ones pass.
 async fn exchange(
     credentials: &Credentials,
-    name: &str,
-    address: &str,
-) -> Result<Response, String> {
+    (role, name, address): (Role, &str, &str),
+    question: Vec<u8>,
+) -> Result<Vec<u8>, Echo> {
     let begun = Instant::now();
-    let opened = Connection::open(address, credentials, Role::Server, Incarnation(0), PING_TIMEOUT);
-    let (connection, _) = opened.await.map_err(|error| error.to_string())?;
-    // The replacement of a dead server often gets the same port.
+    let opened = Connection::open(address, credentials, role, Incarnation(0), PING_TIMEOUT);
+    let (connection, _) = opened.await.map_err(|error| match error {
+        ConnectError::ClocksApart { .. } | ConnectError::CertificateOutOfDate { .. } => {
+            Echo::OtherTime(error.to_string())
+        }
+        _ => Echo::Unanswered(error.to_string()),
+    })?;
+    // The replacement of a dead member often gets the same port.
     if !connection.leads_to(name) {
-        return Err("another server answers there: give each its own address".to_owned());
+        return Err(Echo::Unanswered(format!(
+            "another {role} answers there: give each its own address"
+        )));
     }
     let left = PING_TIMEOUT.saturating_sub(begun.elapsed());
-    let called = connection.call(encode(&Request::Ping), vec![Bytes::from_static(&PAYLOAD)], left);
-    let (reply, _) = called.await.map_err(|error| match error {
-        CallError::Timeout => "it accepts connections, but large messages do not get through: check that both machines and the switches between them have the same MTU",
-        CallError::Closed => "the connection breaks: check the network and the server's log",
-    })?;
-    decode(&reply).map_err(|error| error.to_string())
+    let called = connection.call(question, vec![Bytes::from_static(&PAYLOAD)], left);
+    let (reply, _) = called.await.map_err(|error| Echo::Unanswered(match error {
+        CallError::Timeout => "it accepts connections, but large messages do not get through: check that both machines and the switches between them have the same MTU".to_owned(),
+        CallError::Closed => format!("the connection breaks: check the network and the {role}'s log"),
+    }))?;
+    Ok(reply)
 }

@@ -47,6 +47,7 @@ pub(crate) async fn run(leader: Arc<Leadership>) {
         () = standby::run(&leader) => {}
         () = rebuild::run(&leader) => {}
         () = leader.ping_servers() => {}
+        () = leader.watch_monitor_paths() => {}
         () = leader.walk_stripes() => {}
         () = list_closed(&leader) => {}
         () = events::run(&leader) => {}

@@ -16,13 +16,11 @@ use okapifs_protocol::wire::metadata::Refusal;
 /// How often the leader checks for changes of status.
 const TICK: Duration = Duration::from_secs(1);
 
+/// An ordinary election takes less than this.
+const OUTAGE_MIN: Duration = Duration::from_secs(10);
+
 /// Records events until the leadership is over.
 pub(crate) async fn run(leader: &Leadership) {
-    let me = query::monitors(&*leader.store).unwrap_or_default().into_iter();
-    for (_, monitor) in me.filter(|(id, _)| *id == leader.member.id) {
-        let text = format!("it leads the monitors, in term {}", leader.term);
-        leader.state.lock().event_log.note(EventKind::MonitorLeads, &monitor.name, text);
-    }
     loop {
         tokio::time::sleep(TICK).await;
         if let Err(error) = write(leader).await {
@@ -32,6 +30,19 @@ pub(crate) async fn run(leader: &Leadership) {
 }
 
 impl Leadership {
+    /// Records the election. This monitor has known no leader for the time `leaderless`.
+    pub(crate) fn note_election(&self, leaderless: Duration) {
+        let mut text = format!("it leads the monitors, in term {}", self.term);
+        if leaderless >= OUTAGE_MIN {
+            text += &format!(
+                "; they had no leader for {} s, so all mounts waited",
+                leaderless.as_secs()
+            );
+        }
+        let name = &self.member.credentials.identity().name;
+        self.state.lock().event_log.note(EventKind::MonitorLeads, name, text);
+    }
+
     /// Records the eviction of a mount.
     pub(crate) fn note_eviction(&self, session: SessionId, why: &str) {
         // Only a mount has data that a user could miss.
@@ -49,8 +60,8 @@ async fn write(leader: &Leadership) -> Result<(), Refusal> {
     let (machines, others) = present(leader)?;
     let news = {
         let mut state = leader.state.lock();
-        for (name, processes) in machines {
-            state.event_log.observe_machine(&name, processes);
+        for (name, is_planned, processes) in machines {
+            state.event_log.observe_machine(&name, is_planned, processes);
         }
         others.into_iter().for_each(|now| state.event_log.observe(now));
         state.event_log.take()
@@ -61,8 +72,8 @@ async fn write(leader: &Leadership) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The presence of the servers and monitors on each machine, by the machine's name.
-type Machines = Vec<(String, Vec<Now>)>;
+/// Each machine's name, whether it is in maintenance, and the presence of its servers and monitors.
+type Machines = Vec<(String, bool, Vec<Now>)>;
 
 /// Returns the members' states: first grouped by machine, then the ones that are reported singly.
 fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
@@ -97,7 +108,11 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
                 others.push(now(&server.name, presence));
             }
             // The server or its agent has explained the silence, so the machine is up.
-            Some(presence) if lacks_disk || state.servers.absence(*id).is_some() => {
+            Some(presence)
+                if lacks_disk
+                    || state.servers.absence(*id).is_some()
+                    || state.servers.other_time(*id).is_some() =>
+            {
                 by_machine
                     .entry(machine)
                     .or_default()
@@ -150,7 +165,8 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
     others.extend(by_machine.remove(&None).into_iter().flatten());
     let certain = by_machine.into_iter().filter(|(machine, _)| !uncertain.contains(machine));
     let named = |(machine, processes): (Option<usize>, Vec<Now>)| {
-        Some((machines[machine?].selector(&machines), processes))
+        let machine = &machines[machine?];
+        Some((machine.selector(&machines), members.is_in_maintenance(machine), processes))
     };
     Ok((certain.filter_map(named).collect(), others))
 }

@@ -32,6 +32,7 @@ mod events;
 mod freeing;
 mod history;
 mod leadership;
+mod monitor_paths;
 mod protection;
 mod room;
 mod serve;

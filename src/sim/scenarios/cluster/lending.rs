@@ -27,7 +27,7 @@ use okapifs_runtime::net::credentials;
 use okapifs_runtime::sim::process::{Machine, Process};
 use okapifs_runtime::sim::world;
 use okapifs_server as server;
-use okapifs_tools::admin::losses::LossReport;
+use okapifs_tools::admin::losses::Verdict;
 
 const LENDERS: u8 = 5;
 
@@ -122,7 +122,7 @@ fn all_lenders_leave_at_once_and_come_back() {
 
         assert_eq!(reader.read("lent/tree/7").await, Err(Errno::Away));
         let stopped = ["server-4".to_owned()];
-        let (is_safe, why) = LossReport::of(admin, &stopped).await.unwrap().verdict(&stopped);
+        let Verdict { is_safe, sentence: why, .. } = Verdict::of(admin, &stopped).await.unwrap();
         assert!(is_safe, "{why}");
         writer.unlink("lent/removed").await.unwrap();
         // A write leaves out a lender that is slow at that moment, which is rightly reported.

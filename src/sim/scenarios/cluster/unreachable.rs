@@ -11,7 +11,7 @@ use okapifs_protocol::wire::admin::{Request, Status};
 use okapifs_runtime::sim::marks::LEADS;
 use okapifs_runtime::sim::net::Flaw;
 use okapifs_runtime::sim::world;
-use okapifs_tools::admin::losses::LossReport;
+use okapifs_tools::admin::losses::Verdict;
 
 const SHAPE: Shape = Shape { monitors: 3, servers: 3, ..Shape::SMALL };
 const BLOCKED: Kind = Kind::Link(Flaw::BlockedPort);
@@ -33,7 +33,7 @@ async fn wait_until_named(cluster: &Cluster, server: &str) {
 
 async fn is_safe_to_stop(cluster: &Cluster, server: &str) -> bool {
     let names = [server.to_owned()];
-    LossReport::of(&cluster.admin, &names).await.unwrap().verdict(&names).0
+    Verdict::of(&cluster.admin, &names).await.unwrap().is_safe
 }
 
 #[test]

@@ -18,6 +18,7 @@ use okapifs_protocol::types::{
     PlacementMap, ServerId, ShardIndex, SignedTicket, StripeRecord, TICKET_LIFE,
 };
 use okapifs_protocol::wire;
+use okapifs_protocol::wire::admin::ServerStatus;
 use okapifs_protocol::wire::shards::{self, ShardId, Verdict};
 use okapifs_runtime::net::rpc::Connection;
 use okapifs_text::print;
@@ -36,6 +37,8 @@ const RETRY_FACTOR: u32 = 10;
 pub(super) struct Servers {
     credentials: Credentials,
     placement: PlacementMap,
+    /// The same servers with their names.
+    named: Vec<ServerStatus>,
     deep: bool,
     /// The servers that answered the last request.
     links: BTreeMap<ServerId, Link>,
@@ -51,12 +54,24 @@ struct Link {
 }
 
 impl Servers {
-    pub(super) fn new(credentials: Credentials, placement: PlacementMap, deep: bool) -> Self {
-        Self { credentials, placement, deep, links: BTreeMap::new(), silent: BTreeMap::new() }
+    pub(super) async fn of(
+        admin: &Admin,
+        credentials: Credentials,
+        deep: bool,
+    ) -> anyhow::Result<Self> {
+        let (placement, named) = (admin.placement().await?, admin.status().await?.servers);
+        Ok(Self {
+            credentials,
+            placement,
+            named,
+            deep,
+            links: BTreeMap::new(),
+            silent: BTreeMap::new(),
+        })
     }
 
     pub(super) fn name(&self, server: ServerId) -> String {
-        server_text(&self.placement, server)
+        server_text(&self.named, server)
     }
 
     /// Queries all servers in parallel for their shards of these stripes. The shards of a server

@@ -176,6 +176,25 @@ pub(crate) fn servers(fleet: &Fleet, typed: &[String]) -> anyhow::Result<Vec<Str
     Ok(found.into_iter().collect())
 }
 
+/// Like [`servers`], but also accepts monitors, and machines that have only monitors.
+pub(crate) fn to_stop(fleet: &Fleet, typed: &[String]) -> anyhow::Result<Vec<String>> {
+    let mut found = BTreeSet::new();
+    for name in typed {
+        if fleet.status.monitors.iter().any(|it| it.name == *name) {
+            found.insert(name.clone());
+            continue;
+        }
+        let alone = matching(fleet, name).into_iter().filter(|it| it.disks().next().is_none());
+        let monitors = Vec::from_iter(alone.flat_map(|it| it.monitors).map(|it| it.name.clone()));
+        match fitting(fleet, name) {
+            Err(_) if !monitors.is_empty() => {}
+            servers => found.extend(names(&servers?)),
+        }
+        found.extend(monitors);
+    }
+    Ok(found.into_iter().collect())
+}
+
 /// Chooses the servers that a command changes.
 pub fn to_change(
     fleet: &Fleet,

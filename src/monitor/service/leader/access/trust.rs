@@ -434,7 +434,7 @@ impl Leadership {
     }
 
     /// Writes an event before the caller is answered, so that no member comes or goes unrecorded.
-    pub(super) async fn record(
+    pub(crate) async fn record(
         &self,
         kind: EventKind,
         name: &str,

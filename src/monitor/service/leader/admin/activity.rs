@@ -14,9 +14,10 @@ use crate::service::origin::Origin;
 use okapifs_protocol::types::{LockRequest, SessionId};
 use okapifs_protocol::wire::activity::{
     Grouping, Inquiry, Mount, Process, ProcessState, REPORT_BYTES_MAX, Report, Request, Response,
-    Scope, Use, UseKind, WhoPage,
+    Scope, Source, Use, UseKind, WhoPage,
 };
 use okapifs_protocol::wire::metadata::{Notice, Refusal};
+use okapifs_protocol::wire::registry::FIRST_MACHINE;
 use okapifs_protocol::wire::{agent, encode};
 use okapifs_runtime::random::{Random, SystemRandom};
 
@@ -38,7 +39,7 @@ impl Leadership {
 
     async fn who(&self, scope: Scope) -> Result<WhoPage, Refusal> {
         let holders = self.on_snapshot(move |read| activity::holders(read, scope)).await?;
-        let mounts = match scope {
+        let mut mounts = match scope {
             Scope::From(_) => BTreeMap::new(),
             Scope::File { .. } | Scope::All => self.inquire(scope, &holders.locks).await?,
         };
@@ -57,6 +58,8 @@ impl Leadership {
         let reported = mounts.values().flat_map(|mount| &mount.usage).flat_map(|usage| &usage.uses);
         let inos = stored.iter().map(|(_, row)| row).chain(reported).map(|row| row.ino).collect();
         let locations = self.on_snapshot(|read| activity::locations(read, inos)).await?;
+        let first = self.first_machine_name()?;
+        mounts.values_mut().for_each(|mount| rename(&mut mount.machine, &first));
         Ok(WhoPage { stored, mounts, locations, next: holders.next })
     }
 
@@ -121,9 +124,22 @@ impl Leadership {
             let attached = mounts.keys().filter_map(|session| state.callers.get(session));
             attached.for_each(|caller| caller.notify(encode(&Notice::Count)));
         }
-        let rows = self.state.lock().loads.rows(by);
+        let first = self.first_machine_name()?;
+        let mut rows = self.state.lock().loads.rows(by);
+        for row in &mut rows {
+            if let Source::Program { machine, .. } | Source::Machine(machine) = &mut row.source {
+                rename(machine, &first);
+            }
+        }
         let inos = rows.iter().filter_map(|row| row.file).collect();
         Ok(Response::Top(rows, self.on_snapshot(|read| activity::locations(read, inos)).await?))
+    }
+
+    /// Returns the name that `machine list` shows for the first machine.
+    fn first_machine_name(&self) -> Result<String, Refusal> {
+        let members = self.members("")?;
+        let first = members.machines().into_iter().find(|machine| machine.id == FIRST_MACHINE);
+        Ok(first.map_or(FIRST_MACHINE, |machine| machine.name).to_owned())
     }
 
     /// Returns the name in each mount's certificate, because a session's host name is unchecked.
@@ -157,5 +173,12 @@ impl Leadership {
             }
         }
         Ok(())
+    }
+}
+
+/// Replaces the ID of the first machine, which users never chose, with its name.
+fn rename(machine: &mut String, first: &str) {
+    if machine == FIRST_MACHINE {
+        first.clone_into(machine);
     }
 }

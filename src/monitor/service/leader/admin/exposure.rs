@@ -6,7 +6,7 @@
 //! longer than a request may, so the leader then refuses the request with the walk's progress, and
 //! the command asks again.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::namespace::query::{self, Exposure, Figures, Outage, StripeWalk};
 use crate::service::leader::Leadership;
 use crate::service::leader::state::walks::{Answer, STATUS_PATIENCE, Waiter, Walk};
 use crate::store::StoreError;
-use okapifs_protocol::types::ServerId;
+use okapifs_protocol::types::{ServerId, VolumeId};
 use okapifs_protocol::wire::admin::{Losses, STILL_COUNTING};
 use okapifs_protocol::wire::metadata::Refusal;
 
@@ -26,6 +26,14 @@ pub(super) const REQUEST_PATIENCE: Duration = Duration::from_secs(20);
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// A command gives up when new losses have made it start over this often.
 const SETBACKS_MAX: u32 = 5;
+
+/// The exact effect of an outage on the stripes.
+#[derive(Default)]
+pub(super) struct Affected {
+    pub(super) losses: Losses,
+    /// See [`Exposure::without_parity`].
+    pub(super) without_parity: BTreeMap<VolumeId, u64>,
+}
 
 /// Figures for `status`.
 pub(super) struct Estimate {
@@ -131,21 +139,17 @@ impl Leadership {
         doubts: Doubts,
         waiter: &mut Waiter,
         deadline: Duration,
-    ) -> Result<Losses, Refusal> {
+    ) -> Result<Affected, Refusal> {
         let mut earlier: Option<Outage> = None;
         loop {
             let walk_ended = self.walk_ended.notified();
             let (outage, unsure) = self.assumed_outage(named, doubts)?;
-            if let Some(losses) = self.counted_losses(outage.clone()).await? {
-                return Ok(Losses { unsure, ..losses });
+            if let Some(exposure) = self.counted_exposure(outage.clone()).await? {
+                return self.affected(Arc::new(exposure), unsure).await;
             }
             waiter.setbacks += u32::from(earlier.is_some_and(|one| outage.is_worse_than(&one)));
             let walk = match self.ask_walks(&outage, waiter.since) {
-                Answer::Ready(exposure) => {
-                    let exposure = exposure?;
-                    let losses = self.on_snapshot(move |read| exposure.losses(read)).await?;
-                    return Ok(Losses { unsure, ..losses });
-                }
+                Answer::Ready(exposure) => return self.affected(exposure?, unsure).await,
                 Answer::After(walk) => walk,
             };
             if waiter.setbacks > SETBACKS_MAX {
@@ -163,13 +167,23 @@ impl Leadership {
         }
     }
 
-    /// Returns the losses if the counts determine them.
-    async fn counted_losses(&self, outage: Outage) -> Result<Option<Losses>, Refusal> {
+    async fn affected(
+        &self,
+        exposure: Arc<Exposure>,
+        unsure: Vec<String>,
+    ) -> Result<Affected, Refusal> {
+        let without_parity = exposure.without_parity();
+        let losses = self.on_snapshot(move |read| exposure.losses(read)).await?;
+        Ok(Affected { losses: Losses { unsure, ..losses }, without_parity })
+    }
+
+    /// Returns the exposure if the counts determine it.
+    async fn counted_exposure(&self, outage: Outage) -> Result<Option<Exposure>, Refusal> {
         self.on_view(move |View { state, counts }| {
             let exact = Exposure::from_counts(&*state, counts.as_deref(), &outage)?;
             let Some(mut exposure) = exact else { return Ok(None) };
             exposure.find_examples(&*state, &outage)?;
-            exposure.losses(&*state).map(Some)
+            Ok(Some(exposure))
         })
         .await
     }

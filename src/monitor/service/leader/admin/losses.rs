@@ -11,17 +11,22 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::exposure::REQUEST_PATIENCE;
+use futures::future::try_join;
+
+use super::exposure::{Affected, REQUEST_PATIENCE};
 use super::health;
 use crate::namespace::command::Action;
 use crate::namespace::query::{self, Outage};
 use crate::service::leader::Leadership;
+use crate::service::leader::monitor_paths::BrokenPaths;
 use crate::service::leader::state::servers::Servers;
 use crate::service::leader::state::walks::STATUS_PATIENCE;
 use crate::service::origin::OriginId;
 use okapifs_protocol::crypto::Role;
+use okapifs_protocol::types::level::STOPPAGE_LEVEL;
 use okapifs_protocol::types::{ServerChanges, ServerDuty, ServerId, StorageClass, VolumeId};
-use okapifs_protocol::wire::admin::{Losses, Outlook, VolumeOutlook};
+use okapifs_protocol::wire::admin::{Losses, Outlook, Stoppage, VolumeOutlook};
+use okapifs_protocol::wire::events::EventKind;
 use okapifs_protocol::wire::lending;
 use okapifs_protocol::wire::metadata::Refusal;
 
@@ -42,12 +47,61 @@ impl Leadership {
         origin: OriginId,
         names: &[String],
     ) -> Result<Losses, Refusal> {
-        let deadline = self.clock.monotonic() + REQUEST_PATIENCE;
         let named = self.servers_named(names)?;
-        let mut waiter = self.state.lock().walks.waiter(origin, &named);
+        self.with_writes(&named, Doubts::Heeded, self.affected_by(origin, &named).await?.losses)
+    }
+
+    /// Returns what would stop working without the named servers and monitors.
+    pub(crate) async fn stoppage(
+        &self,
+        origin: OriginId,
+        members: &[String],
+    ) -> Result<Stoppage, Refusal> {
+        let monitors = self.monitor_status("")?;
+        let mut servers = members.to_vec();
+        servers.retain(|name| monitors.iter().all(|it| it.name != *name));
+        let named = self.servers_named(&servers)?;
+        let affected = self.affected_by(origin, &named);
+        let (affected, votes) = try_join(affected, self.votes_snapshot(members)).await?;
+        let paths = affected.without_parity.keys().map(|id| self.volume_path(*id).transpose());
+        Ok(Stoppage {
+            volumes_without_parity: paths.flatten().collect::<Result<_, _>>()?,
+            losses: self.unaccepted(&named, Doubts::Heeded, affected)?,
+            needed_monitors: health::needed_beside(&votes, members),
+        })
+    }
+
+    async fn affected_by(&self, origin: OriginId, named: &[ServerId]) -> Result<Affected, Refusal> {
+        let deadline = self.clock.monotonic() + REQUEST_PATIENCE;
+        let mut waiter = self.state.lock().walks.waiter(origin, named);
         self.wait_for_reports().await?;
-        let losses = self.exact_losses(&named, Doubts::Heeded, &mut waiter, deadline).await?;
-        self.with_writes(&named, Doubts::Heeded, losses)
+        self.exact_losses(named, Doubts::Heeded, &mut waiter, deadline).await
+    }
+
+    /// Returns the losses that forbid a stop. A volume without parity has accepted its own.
+    fn unaccepted(
+        &self,
+        named: &[ServerId],
+        doubts: Doubts,
+        Affected { mut losses, without_parity }: Affected,
+    ) -> Result<Losses, Refusal> {
+        losses.unreadable -= without_parity.values().sum::<u64>();
+        self.with_writes(named, doubts, losses)
+    }
+
+    /// Returns a snapshot for deciding which monitors are needed. If members are about to be
+    /// `stopped`, the paths between the monitors are tested first.
+    async fn votes_snapshot(&self, stopped: &[String]) -> Result<health::Snapshot, Refusal> {
+        let broken =
+            if stopped.is_empty() { BrokenPaths::new() } else { self.ping_monitors().await? };
+        let mut snapshot = self.snapshot("").await?;
+        if !stopped.is_empty() {
+            snapshot.broken_monitor_paths = broken;
+        }
+        // A new leader does not know for how long a monitor has been behind.
+        let unproven = snapshot.monitors.iter().filter(|one| one.applied < self.first_applied);
+        snapshot.monitors_behind.extend(unproven.map(|one| one.id));
+        Ok(snapshot)
     }
 
     fn servers_named(&self, names: &[String]) -> Result<Vec<ServerId>, Refusal> {
@@ -120,10 +174,7 @@ impl Leadership {
         let named = self.servers_named(names)?;
         let away = not_counted_on(&self.state.lock().servers, &named, Doubts::Heeded);
         let estimate = self.estimate(away, self.clock.monotonic() + STATUS_PATIENCE).await?;
-        let mut snapshot = self.snapshot("").await?;
-        // A new leader does not know for how long a monitor has been behind.
-        let unproven = snapshot.monitors.iter().filter(|one| one.applied < self.first_applied);
-        snapshot.monitors_behind.extend(unproven.map(|one| one.id));
+        let snapshot = self.votes_snapshot(names).await?;
         let unconfirmed = Vec::from_iter(self.state.lock().servers.unconfirmed());
         let mut unsure = self.names_of(&unconfirmed)?;
         if estimate.is_counting {
@@ -201,8 +252,31 @@ impl Leadership {
         if let Some(why) = self.objection_to(origin, server, &name, changes).await? {
             return Err(Refusal::Malformed(why));
         }
+        let before = self.duty_text(server)?;
         self.submit_about(action(changes)).await?;
-        self.note_changes(server, changes)
+        self.note_changes(server, changes)?;
+        match self.duty_text(server)? {
+            now if now == before => Ok(()),
+            now => self.log_change(EventKind::ServerDuty, &name, now).await,
+        }
+    }
+
+    fn duty_text(&self, server: ServerId) -> Result<&'static str, Refusal> {
+        Ok(match query::server(&*self.store, server)?.map(|record| record.duty) {
+            Some(ServerDuty::Maintenance) => "it is in maintenance",
+            Some(ServerDuty::Drain) if query::is_stop_announced(&*self.store, server)? => {
+                "it is being drained, and is in maintenance"
+            }
+            Some(ServerDuty::Drain) => "it is being drained",
+            Some(ServerDuty::Serve) | None => "it is in service again",
+        })
+    }
+
+    async fn log_change(&self, kind: EventKind, server: &str, text: &str) -> Result<(), Refusal> {
+        if query::level(&*self.store)? >= STOPPAGE_LEVEL {
+            self.record(kind, server, text).await?;
+        }
+        Ok(())
     }
 
     /// Updates the leader's view of a server after `changes` were applied to the replicated state.
@@ -249,10 +323,12 @@ impl Leadership {
             return Err(Refusal::Malformed(why));
         }
         self.submit_about(action).await?;
-        let mut state = self.state.lock();
-        state.servers.removed(server);
-        state.backups.heard(server, false, None);
-        Ok(())
+        {
+            let mut state = self.state.lock();
+            state.servers.removed(server);
+            state.backups.heard(server, false, None);
+        }
+        self.log_change(EventKind::ServerRemoved, &name, "it was removed from the cluster").await
     }
 
     async fn objection_to(
@@ -275,13 +351,13 @@ impl Leadership {
         }
         // Losses that exist already are excused, so a doubt could also hide an objection.
         for doubts in [Doubts::Heeded, Doubts::Ignored] {
-            let (mut now, mut without) = (Losses::default(), Losses::default());
+            let (mut now, mut without) = (Affected::default(), Affected::default());
             if let Some(waiter) = &mut waiter {
                 now = self.exact_losses(&[], doubts, waiter, deadline).await?;
                 without = self.exact_losses(&[server], doubts, waiter, deadline).await?;
             }
-            let now = self.with_writes(&[], doubts, now)?;
-            let without = self.with_writes(&[server], doubts, without)?;
+            let now = self.unaccepted(&[], doubts, now)?;
+            let without = self.unaccepted(&[server], doubts, without)?;
             if let Some(why) = without.objection_to(name, changes, &now) {
                 return Ok(Some(why));
             }
@@ -289,7 +365,7 @@ impl Leadership {
         if changes.duty != Some(ServerDuty::Maintenance) {
             return Ok(None);
         }
-        Ok(health::objection_to_maintenance(&self.snapshot("").await?, name))
+        Ok(health::objection_to_maintenance(&self.votes_snapshot(&[name.to_owned()]).await?, name))
     }
 }
 

@@ -114,6 +114,9 @@ impl Leadership {
             Request::Losses { servers } => {
                 self.losses(caller.id(), &servers).await.map(Response::Losses)
             }
+            Request::Stoppage { members } => {
+                self.stoppage(caller.id(), &members).await.map(Response::Stoppage)
+            }
             Request::CreateVolume { directory, changes } => {
                 self.begin_volume(directory, Action::CreateVolume { directory, changes }.once(id))
                     .await

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::health::{self, Snapshot};
 use super::losses::{Doubts, not_counted_on};
 use crate::counted::View;
-use crate::namespace::query;
+use crate::namespace::query::{self, Figures};
 use crate::namespace::records::{self, MonitorState};
 use crate::namespace::subtrees;
 use crate::raft;
@@ -106,6 +106,7 @@ impl Leadership {
             true => None,
             false => self.state.lock().backups.complaint(self.clock.monotonic()),
         };
+        let broken_monitor_paths = self.state.lock().broken_monitor_paths.clone();
         let shortfall = self.state.lock().rebuild.shortfall();
         let stalls = self.state.lock().rebuild.stalls(self.clock.monotonic());
         let paused_rewrites = self.state.lock().paused_rewrites();
@@ -123,6 +124,7 @@ impl Leadership {
             without_agent: self.without_agent(&members.machines())?,
             monitors_behind: behind.map(|(id, _)| id).collect(),
             monitors_without_disk,
+            broken_monitor_paths,
             troubles,
             clones,
             volumes: self.volumes_status(!members.servers.is_empty())?,
@@ -185,16 +187,17 @@ impl Leadership {
             true => self.estimate(not_scanning, deadline).await?.figures.stripes.unreadable,
             false => unreadable,
         };
+        let with_parity = |it: Figures| it.stripes.unreadable.saturating_sub(it.without_parity);
         let in_maintenance = match snapshot.servers.iter().any(health::Server::may_stop) {
-            true => self.estimate(in_maintenance, deadline).await?.figures,
-            false => estimate.figures,
+            true => with_parity(self.estimate(in_maintenance, deadline).await?.figures),
+            false => 0,
         };
         Ok(Snapshot {
             stripes: estimate.figures.stripes,
             unconfirmed: unreadable.saturating_sub(confirmed),
             is_estimate: !estimate.is_exact,
             is_counting: estimate.is_counting,
-            unreadable_in_maintenance: in_maintenance.stripes.unreadable,
+            unreadable_in_maintenance: in_maintenance.saturating_sub(with_parity(estimate.figures)),
             rebuild: self.rebuild_status().await?,
             ..snapshot
         })
@@ -233,7 +236,7 @@ impl Leadership {
         volumes.into_iter().filter_map(with_path).collect()
     }
 
-    fn monitor_status(&self, node: &str) -> Result<Vec<MonitorStatus>, Refusal> {
+    pub(crate) fn monitor_status(&self, node: &str) -> Result<Vec<MonitorStatus>, Refusal> {
         let monitors = query::monitors(&*self.store)?;
         let group = self.group();
         let voters = raft::certain_voters(&*self.store)?;
@@ -316,6 +319,7 @@ impl Leadership {
                 doubt: state.servers.doubt(id),
                 runs_without_disk: state.servers.runs_without_disk(id),
                 failing_paths: state.servers.failing_paths(id),
+                other_time: state.servers.other_time(id),
                 disk: String::new(),
                 is_presumed: presumed.contains(&id) || state.servers.awaits_first_verdict(id),
                 is_away,

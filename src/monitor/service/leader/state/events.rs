@@ -69,6 +69,8 @@ fn aspect(kind: EventKind) -> Option<Aspect> {
         | EventKind::Protection
         | EventKind::Recovery
         | EventKind::VolumeDeleted
+        | EventKind::ServerDuty
+        | EventKind::ServerRemoved
         | EventKind::ClientEvicted => None,
     }
 }
@@ -123,7 +125,7 @@ impl EventLog {
 
     /// Observes the servers and monitors of one machine. If none of them answers, that makes one
     /// event about the machine, and none about its processes.
-    pub(crate) fn observe_machine(&mut self, machine: &str, processes: Vec<Now>) {
+    pub(crate) fn observe_machine(&mut self, machine: &str, is_planned: bool, processes: Vec<Now>) {
         let answers = |one: &Now| is_usual(one.kind);
         let subject = machine.to_owned();
         if processes.iter().any(answers) {
@@ -138,9 +140,12 @@ impl EventLog {
         }
         if processes.iter().any(|one| one.kind != EventKind::ServerSilent) {
             let names = listed(&Vec::from_iter(processes.iter().map(|one| one.subject.as_str())));
-            let text = format!(
-                "the machine is down or cut off, with {names}: start it, or run `okapifs machine remove {machine}` if it is gone for good"
-            );
+            let text = match is_planned {
+                true => format!("the machine is down for maintenance, with {names}"),
+                false => format!(
+                    "the machine is down or cut off, with {names}: start it, or run `okapifs machine remove {machine}` if it is gone for good"
+                ),
+            };
             self.returning.insert(subject.clone(), RETURN_TICKS);
             self.observe(Now { kind: EventKind::MachineDown, subject, text: text.into() });
         }
@@ -153,10 +158,8 @@ impl EventLog {
             && let Some((kind, mut subjects)) = self.waiting.pop_first()
         {
             if subjects.len() > 1 && taken.len() + subjects.len() > EVENTS_PER_TICK {
-                let count = subjects.len();
-                let names: Vec<String> = subjects.into_keys().take(EVENTS_PER_TICK).collect();
-                let text = format!("{count} at once, {} among them", names.join(", "));
-                taken.push((kind, format!("{count} of them"), text));
+                let (subject, text) = merged(subjects);
+                taken.push((kind, subject, text));
                 continue;
             }
             while let Some((subject, text)) = subjects.pop_first() {
@@ -167,6 +170,21 @@ impl EventLog {
     }
 }
 
+/// Returns the subject and the text of one event that stands for several.
+fn merged(events: BTreeMap<String, String>) -> (String, String) {
+    let mut names = Vec::from_iter(events.keys().take(EVENTS_PER_TICK).cloned());
+    let others = events.len() - names.len();
+    names.extend((others > 0).then(|| format!("{others} more")));
+    let text = match events.first_key_value() {
+        Some((_, first)) if events.values().all(|text| text == first) => {
+            format!("for each, {first}")
+        }
+        Some((name, first)) => format!("{name} is one example: {first}"),
+        None => String::new(),
+    };
+    (listed(&names), text)
+}
+
 /// Returns the event for a server's state. A new leader assumes that servers are up until they time
 /// out, so an up server that it has not heard from gets no event.
 pub(crate) fn presence(state: ServerState, is_heard: bool) -> Option<(EventKind, &'static str)> {
@@ -175,7 +193,7 @@ pub(crate) fn presence(state: ServerState, is_heard: bool) -> Option<(EventKind,
         ServerState::Suspect => {
             Some((EventKind::ServerSilent, "it does not answer: new data goes to others"))
         }
-        ServerState::Down => Some((EventKind::ServerDown, "it has been silent for 15 seconds")),
+        ServerState::Down => Some((EventKind::ServerDown, "it is down")),
     }
 }
 
@@ -225,13 +243,14 @@ mod tests {
     fn many_at_once_are_told_together() {
         let mut event_log = EventLog::default();
         for number in 0..12 {
-            event_log.note(ClientEvicted, &format!("host-{number:02}"), String::new());
+            event_log.note(ClientEvicted, &format!("host-{number:02}"), "it was closed".into());
             event_log.observe(now(ServerDown, &format!("server-{number:02}")));
         }
         let told = event_log.take();
         assert_eq!(told.len(), 2);
         assert_eq!(told[0].0, ServerDown);
-        assert_eq!(told[1].2, "12 at once, host-00, host-01, host-02 among them");
+        assert_eq!(told[1].1, "host-00, host-01, host-02 and 9 more");
+        assert_eq!(told[1].2, "for each, it was closed");
     }
 
     #[test]
@@ -240,7 +259,11 @@ mod tests {
         let mut log = EventLog::default();
         let mut tick = |server, monitor| {
             let now = |kind, name: &str| Now { kind, subject: name.to_owned(), text: "".into() };
-            log.observe_machine("host", vec![now(server, "server"), now(monitor, "monitor")]);
+            log.observe_machine(
+                "host",
+                false,
+                vec![now(server, "server"), now(monitor, "monitor")],
+            );
             Vec::from_iter(log.take().into_iter().map(|(kind, ..)| kind))
         };
         assert_eq!(tick(ServerBack, MonitorBack), []);

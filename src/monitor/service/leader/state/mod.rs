@@ -74,6 +74,8 @@ pub(crate) struct State {
     /// The last result of [`Self::room`].
     room: Option<Room>,
     pub(crate) rebuild: Plan,
+    /// The paths between voters that have been failing for a while.
+    pub(crate) broken_monitor_paths: super::monitor_paths::BrokenPaths,
     pub(crate) walks: Walks,
     pub(crate) replacements: Replacements,
     pub(crate) agents: Agents,
@@ -145,6 +147,7 @@ impl State {
             servers,
             room: None,
             rebuild: Plan::for_new_leader(event_log.shows_rebalancing()),
+            broken_monitor_paths: BTreeMap::new(),
             walks: Walks::default(),
             replacements: Replacements::default(),
             agents: Agents::new(now),

@@ -6,7 +6,7 @@ use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::service::group::ping::{PING_TIMEOUT, ping};
+use crate::service::group::ping::{PING_TIMEOUT, ping_server};
 use crate::service::leader::Leadership;
 use crate::service::leader::state::servers::{Doubt, Round};
 use okapifs_protocol::types::{MonitorId, ServerState};
@@ -67,10 +67,12 @@ impl Leadership {
 
     async fn run_round(&self, round: Round, witnesses: Witnesses) {
         let leader = self.member.id;
-        let own = ping(&self.member.credentials, &round.name, &round.address);
+        let request =
+            Request::PingServer { server: round.name.clone(), address: round.address.clone() };
+        let own = ping_server(&self.member.credentials, &round.name, &round.address);
         let own = own.map(|echo| (leader, Some(echo))).left_future();
         let others = witnesses.monitors.iter().map(|(monitor, address)| {
-            self.ping_from(address, &round).map(|echo| (*monitor, echo)).right_future()
+            self.ping_from(address, &request).map(|echo| (*monitor, echo)).right_future()
         });
         let mut pings = FuturesUnordered::from_iter(others.chain([own]));
         let mut echoes = Vec::new();
@@ -95,17 +97,17 @@ impl Leadership {
         servers.end_round(&round, echoes);
     }
 
-    /// Asks the monitor at `witness` to ping a server. Returns `None` if that monitor fails.
-    async fn ping_from(&self, witness: &str, round: &Round) -> Option<Echo> {
-        let request =
-            Request::PingServer { server: round.name.clone(), address: round.address.clone() };
-        match self.member.links.call(witness, &request, WITNESS_TIMEOUT).await {
+    /// Asks the monitor at `witness` for a ping. Returns `None` if that monitor fails.
+    pub(crate) async fn ping_from(&self, witness: &str, request: &Request) -> Option<Echo> {
+        match self.member.links.call(witness, request, WITNESS_TIMEOUT).await {
             Ok(Response::Pinged(echo)) => {
-                sometimes!("another monitor has pinged a server");
+                if matches!(request, Request::PingServer { .. }) {
+                    sometimes!("another monitor has pinged a server");
+                }
                 Some(echo)
             }
             other => {
-                log::debug!("the monitor at {witness} did not ping a server: {other:?}");
+                log::debug!("the monitor at {witness} did not answer {request:?}: {other:?}");
                 None
             }
         }
@@ -117,7 +119,7 @@ fn witnesses(round: &Round, leader: MonitorId, machines: &[Machine<'_>]) -> Witn
     let has_leader = |machine: &Machine<'_>| machine.monitors.iter().any(|one| one.id == leader);
     let has_server = |machine: &Machine<'_>| machine.disks().any(|one| one.id == round.server);
     let is_server_local = machines.iter().any(|machine| has_leader(machine) && has_server(machine));
-    // The machines with monitors must also reach each other, or they cannot replace the leader.
+    // The paths between the few machines with monitors are tested in every round.
     let is_beside_monitor = machines.iter().any(|it| has_server(it) && !it.monitors.is_empty());
     let wanted = if is_beside_monitor || round.is_repeated { WITNESSES_MAX } else { 0 };
     let others = machines.iter().filter(|machine| !has_leader(machine) && !has_server(machine));

@@ -275,6 +275,9 @@ impl Leadership {
             bytes_per_second: pace,
             seconds_left: (pace > 0 && count > 0).then(|| bytes / count * shards_left / pace),
         };
+        if shards_left == 0 {
+            self.state.lock().rebuild.forget_progress();
+        }
         Ok((shards_left > 0).then_some(status))
     }
 }

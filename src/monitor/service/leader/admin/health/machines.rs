@@ -2,21 +2,25 @@
 //! for each of its processes.
 
 use super::{Reason, Snapshot};
-use okapifs_protocol::types::{ServerDuty, ServerState};
+use okapifs_protocol::types::ServerState;
 use okapifs_protocol::wire::admin::{ServerStatus, listed};
 use okapifs_protocol::wire::machines::Machine;
 
-/// Returns the machines on which nothing answers. A machine whose agent reports why a server does
-/// not run is not down, and a revoked server or a dead disk has a sentence of its own.
+/// Returns the machines on which nothing answers, not even the agent. A revoked server, a dead disk
+/// and a wrong clock have their own sentences.
 pub(super) fn down<'a>(snapshot: &Snapshot, all: &'a [Machine<'a>]) -> Vec<&'a Machine<'a>> {
     let is_explained = |status: &&ServerStatus| {
         snapshot.servers.iter().any(|one| {
             one.status.name == status.name
-                && (one.absence.is_some() || one.is_revoked || one.runs_without_disk)
+                && (one.absence.is_some()
+                    || one.is_revoked
+                    || one.runs_without_disk
+                    || one.other_time.is_some())
         })
     };
     let is_down = |machine: &&Machine<'_>| {
         !machine.is_up()
+            && !machine.entry.is_some_and(|it| it.agent_answers)
             && machine.states().any(|state| state == ServerState::Down)
             && !machine.servers.iter().any(is_explained)
             && !machine.monitors.iter().any(|one| snapshot.monitors_without_disk.contains(&one.id))
@@ -30,11 +34,7 @@ pub(super) fn is_down(snapshot: &Snapshot, machine: &Machine<'_>, all: &[Machine
     let members = servers.iter().map(|one| one.name.as_str());
     let members: Vec<&str> = members.chain(monitors.iter().map(|one| one.name.as_str())).collect();
     let silent = format!("no answer from {}", listed(&members));
-    let may_stop = snapshot
-        .servers
-        .iter()
-        .any(|one| one.may_stop() && servers.iter().any(|own| own.name == one.status.name));
-    if may_stop && servers.iter().all(|one| one.duty != ServerDuty::Serve) {
+    if snapshot.is_in_maintenance(machine) {
         let text = format!("machine {name}{address} is down for maintenance: {silent}");
         return Reason::warn("machine-maintenance", text).about([id]);
     }

@@ -6,7 +6,8 @@
 //! one moment, and a pure function assesses it.
 //!
 //! Every reason states what is wrong and what to do next. [`servers`] and [`monitors`] report
-//! single members, [`machines`] whole machines, and [`paths`] the network between them.
+//! single members, [`machines`] whole machines, and [`paths`] the network between them. [`votes`]
+//! decides which monitors the cluster can do without.
 
 mod clients;
 mod disks;
@@ -18,14 +19,16 @@ mod recovery;
 mod rewrites;
 mod servers;
 mod stalls;
+mod votes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use disks::disk_label;
 pub(crate) use history::{Dropped, is_recent_drop};
-pub(crate) use monitors::{needed_beside, objection_to_maintenance, to_spare};
+pub(crate) use votes::{needed_beside, objection_to_maintenance, to_spare};
 
 use crate::namespace::records::Recovery;
+use crate::service::leader::monitor_paths::BrokenPaths;
 use crate::service::leader::state::rebuild::{Shortfall, Stall};
 use crate::service::leader::state::servers::Doubt;
 use crate::service::leader::state::servers::full::full_bytes;
@@ -60,6 +63,7 @@ pub(crate) struct Snapshot {
     pub(crate) monitors_behind: BTreeSet<MonitorId>,
     /// The monitors whose disks have failed, according to their agents.
     pub(crate) monitors_without_disk: BTreeSet<MonitorId>,
+    pub(crate) broken_monitor_paths: BrokenPaths,
     pub(crate) registry: Registry,
     pub(crate) volumes: Vec<Volume>,
     /// The stripe counts, computed as if the lent servers that are away were back.
@@ -70,7 +74,7 @@ pub(crate) struct Snapshot {
     pub(crate) is_estimate: bool,
     /// True if the leader is still counting the stripes, and so does not know their parity.
     pub(crate) is_counting: bool,
-    /// Stripes that could not be read if all servers in maintenance were stopped now.
+    /// How many more stripes with parity would be unreadable without the servers in maintenance.
     pub(crate) unreadable_in_maintenance: u64,
     pub(crate) rebuild: Option<RebuildStatus>,
     pub(crate) stalls: Vec<(ServerId, Stall)>,
@@ -119,6 +123,8 @@ pub(crate) struct Server {
     pub(crate) runs_without_disk: bool,
     /// The monitors that cannot reach it although it is up, each with the reason.
     pub(crate) failing_paths: BTreeMap<MonitorId, String>,
+    /// The two clocks, if its machine answers pings with another time.
+    pub(crate) other_time: Option<String>,
     /// Its [`disk_label`].
     pub(crate) disk: String,
     /// True if the server is assumed to have its shards, but has yet to list them for this leader,
@@ -182,6 +188,13 @@ impl Snapshot {
         Machine::group(&self.registry, servers, &self.monitors, &[])
     }
 
+    /// Returns true if a machine was granted maintenance, and none of its servers is in service.
+    pub(crate) fn is_in_maintenance(&self, machine: &Machine<'_>) -> bool {
+        let is_own = |one: &&Server| machine.servers.iter().any(|it| it.name == one.status.name);
+        self.servers.iter().filter(is_own).any(Server::may_stop)
+            && machine.servers.iter().all(|one| one.duty != ServerDuty::Serve)
+    }
+
     pub(crate) fn serving_machines(&self) -> Vec<Machine<'_>> {
         self.machines().into_iter().filter(Machine::serves).collect()
     }
@@ -200,7 +213,7 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>, BTreeSet<Strin
     reasons.extend(stalls::reasons(snapshot));
     reasons.extend(stalls::lack_of_space(snapshot, &all));
     reasons.extend(rewrites::reasons(snapshot, &all));
-    reasons.extend(servers::reasons(snapshot, &down));
+    reasons.extend(servers::reasons(snapshot, &all, &down));
     reasons.extend(monitors::reasons(snapshot, &serving, &down));
     reasons.extend(machines::reasons(snapshot, &all));
     reasons.extend(snapshot.backups.iter().map(|why| Reason::warn("backups", why)));

@@ -1,8 +1,9 @@
 //! Reports monitors that are missing or badly placed, and where a new one should run.
 
-use super::{Reason, SILENCE_ADVICE, Server, Snapshot, on_machine};
-use okapifs_protocol::types::{DiskRoom, MonitorRole, ServerDuty, ServerState};
-use okapifs_protocol::wire::admin::{MonitorStatus, any_of, listed, without_majority};
+use super::votes::{votes_of, working_voters};
+use super::{Reason, SILENCE_ADVICE, Snapshot, on_machine};
+use okapifs_protocol::types::{DiskRoom, MonitorRole, ServerState};
+use okapifs_protocol::wire::admin::{MonitorStatus, any_of, listed};
 use okapifs_protocol::wire::machines::Machine;
 
 /// A learner that lags by at most this many log entries can vote within a moment.
@@ -86,78 +87,6 @@ pub(super) fn succession(old: &MonitorStatus, machines: &[Machine<'_>]) -> Strin
     }
 }
 
-fn votes_of(monitors: &[MonitorStatus]) -> impl Iterator<Item = &MonitorStatus> {
-    monitors.iter().filter(|monitor| monitor.role != MonitorRole::Learner)
-}
-
-/// Returns the voters that answer and keep up with the log.
-fn working_voters(snapshot: &Snapshot) -> impl Iterator<Item = &MonitorStatus> {
-    votes_of(&snapshot.monitors)
-        .filter(|one| one.state != ServerState::Down && !snapshot.monitors_behind.contains(&one.id))
-}
-
-/// Returns how many more monitors can fail, whichever they are, without loss of the quorum.
-pub(crate) fn to_spare(snapshot: &Snapshot) -> usize {
-    let all = votes_of(&snapshot.monitors).count();
-    working_voters(snapshot).count().saturating_sub(all / 2 + 1)
-}
-
-/// Returns the names of the monitors on these servers' machines, if the quorum depends on them.
-/// Returns none for a single-machine cluster, which obviously stops with its machine.
-pub(crate) fn needed_beside(snapshot: &Snapshot, servers: &[String]) -> Vec<String> {
-    let machines = snapshot.serving_machines();
-    if machines.len() < 2 {
-        return Vec::new();
-    }
-    let (stopped, remaining): (Vec<_>, Vec<_>) =
-        machines.iter().partition(|machine| servers.iter().any(|name| machine.has_member(name)));
-    let all = votes_of(&snapshot.monitors).count();
-    let (here, elsewhere): (Vec<&MonitorStatus>, Vec<&MonitorStatus>) = working_voters(snapshot)
-        .partition(|monitor| stopped.iter().any(|one| one.has_member(&monitor.name)));
-    // A voter that cannot reach a server may not reach the voter on that server's machine either.
-    let has_vote =
-        |name: &str| remaining.iter().any(|it| it.has_member(name) && it.voters().next().is_some());
-    let is_connected = |monitor: &&&MonitorStatus| {
-        let mut unreached =
-            snapshot.servers.iter().filter(|it| it.failing_paths.contains_key(&monitor.id));
-        !unreached.any(|server| has_vote(&server.status.name))
-    };
-    // If the monitors lack space already, only a monitor that stores nothing makes it worse.
-    let has_room = |monitor: &&&MonitorStatus| match monitor.room {
-        DiskRoom::Enough => true,
-        DiskRoom::Reserve => snapshot.monitors_lack_room,
-        DiskRoom::Full => false,
-    };
-    let stays = |monitor: &&&MonitorStatus| {
-        !remaining.iter().any(|it| it.has_member(&monitor.name) && may_stop(snapshot, it, None))
-    };
-    let votes_left = elsewhere.iter().filter(is_connected).filter(has_room).filter(stays).count();
-    let needed = here.into_iter().filter(|_| votes_left <= all / 2);
-    needed.map(|monitor| monitor.name.clone()).collect()
-}
-
-/// Returns true if all servers of a machine are in maintenance, once the server `next` is too.
-fn may_stop(snapshot: &Snapshot, machine: &Machine<'_>, next: Option<&str>) -> bool {
-    let is_announced = |server: &Server| {
-        server.status.duty == ServerDuty::Maintenance
-            || server.is_stop_announced
-            || next == Some(&server.status.name)
-    };
-    let is_own = |server: &&Server| machine.servers.iter().any(|it| it.id == server.status.id);
-    !machine.servers.is_empty() && snapshot.servers.iter().filter(is_own).all(is_announced)
-}
-
-/// Returns why a server must not go into maintenance, if that would let its machine stop while the
-/// quorum depends on it. A machine with half of the votes is always needed, so waiting cannot help.
-pub(crate) fn objection_to_maintenance(snapshot: &Snapshot, server: &str) -> Option<String> {
-    let machines = snapshot.serving_machines();
-    let machine = machines.iter().find(|it| it.has_member(server))?;
-    let needed = needed_beside(snapshot, &[server.to_owned()]);
-    let is_passing = 2 * machine.voters().count() < votes_of(&snapshot.monitors).count();
-    (is_passing && !needed.is_empty() && may_stop(snapshot, machine, Some(server)))
-        .then(|| format!("{} must not be stopped: {}", machine.name, without_majority(&needed)))
-}
-
 /// Warns if losing one machine, or one more monitor, would stop the cluster. A single-machine
 /// cluster cannot avoid that, and gets no warning.
 fn votes(snapshot: &Snapshot, machines: &[Machine<'_>]) -> Option<Reason> {
@@ -179,7 +108,7 @@ fn votes(snapshot: &Snapshot, machines: &[Machine<'_>]) -> Option<Reason> {
         );
         return Some(Reason::warn("one-vote", text));
     }
-    if to_spare(snapshot) == 0 {
+    if working_voters(snapshot).count() <= all / 2 + 1 {
         let text = format!(
             "no other monitor may fail: of the {all} that vote, {} must answer, and only that many do",
             all / 2 + 1

@@ -1,4 +1,4 @@
-//! Reports the network paths on which monitors cannot reach servers that are up.
+//! Reports the network paths on which monitors cannot reach servers or other monitors that are up.
 
 use super::{Reason, Server, Snapshot, on_machine};
 use crate::service::leader::state::servers::Doubt;
@@ -9,7 +9,21 @@ use okapifs_protocol::wire::machines::Machine;
 pub(super) fn reasons(snapshot: &Snapshot, machines: &[Machine<'_>]) -> Vec<Reason> {
     let isolated = snapshot.monitors.iter().filter_map(|one| isolated(one, snapshot, machines));
     let unreached = snapshot.servers.iter().filter_map(|one| unreached(one, snapshot, machines));
-    isolated.chain(unreached).collect()
+    isolated.chain(unreached).chain(between_monitors(snapshot, machines)).collect()
+}
+
+fn between_monitors(snapshot: &Snapshot, machines: &[Machine<'_>]) -> Vec<Reason> {
+    let up = |id| snapshot.monitors.iter().find(|it| it.id == id && it.state == ServerState::Up);
+    let reasons = snapshot.broken_monitor_paths.iter().filter_map(|(&(from, to), why)| {
+        let (from, MonitorStatus { name, address, .. }) = (&up(from)?.name, up(to)?);
+        let text = format!(
+            "{from}{} cannot reach {name} at {address}{}, so an election may fail: {why}",
+            on_machine(from, machines),
+            on_machine(name, machines)
+        );
+        Some(Reason::warn("monitor-path-fails", text).about([format!("{from} {name}")]))
+    });
+    reasons.collect()
 }
 
 fn unreached(server: &Server, snapshot: &Snapshot, machines: &[Machine<'_>]) -> Option<Reason> {

@@ -2,23 +2,34 @@
 
 use std::collections::BTreeSet;
 
-use super::{FAILING_DAYS, Reason, SILENCE_ADVICE, Server, Snapshot, full_bytes, is_nearly_full};
+use super::{
+    FAILING_DAYS, Reason, SILENCE_ADVICE, Server, Snapshot, full_bytes, is_nearly_full,
+    objection_to_maintenance, on_machine,
+};
 use okapifs_protocol::types::{ServerDuty, ServerState};
-use okapifs_protocol::wire::admin::{SERVER_MAINTENANCE, ServerStatus, counted, listed};
-use okapifs_protocol::wire::machines::{Machine, host};
+use okapifs_protocol::wire::admin::{
+    SERVER_FULL, SERVER_MAINTENANCE, SERVER_NEARLY_FULL, ServerStatus, counted, listed,
+};
+use okapifs_protocol::wire::machines::Machine;
 use okapifs_protocol::wire::metadata::Absence;
 use okapifs_protocol::wire::scan::ScanProgress;
 use okapifs_protocol::wire::servers::{Scrubbed, Usage};
 
-pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason> {
-    let mut reasons = Vec::from_iter(needed_in_maintenance(snapshot));
+pub(super) fn reasons(
+    snapshot: &Snapshot,
+    all: &[Machine<'_>],
+    down: &[&Machine<'_>],
+) -> Vec<Reason> {
+    let mut reasons = needed_in_maintenance(snapshot);
     // Any other advice would distract from a dead disk, which `disks` reports.
     for server in snapshot.servers.iter().filter(|server| !server.has_dead_disk()) {
         let ServerStatus { name, dir, state, deletes, trouble, .. } = &server.status;
         let is_up = *state == ServerState::Up;
         let is_told = down.iter().flat_map(|machine| &machine.servers).any(|one| one.name == *name);
         let mut warn = |kind, text: String| reasons.push(Reason::warn(kind, text).about([name]));
-        if let Some(text) = absence(server).filter(|_| !server.is_away && !is_told) {
+        if let Some(text) =
+            absence(server, &on_machine(name, all)).filter(|_| !server.is_away && !is_told)
+        {
             warn(kind_of_absence(server), text);
         }
         if !deletes && !server.spares {
@@ -92,21 +103,23 @@ impl Server {
     }
 }
 
-/// Warns that a server in maintenance must not be stopped after all, because more shards have gone
-/// missing since its maintenance began.
-fn needed_in_maintenance(snapshot: &Snapshot) -> Option<Reason> {
+/// Warns that servers in maintenance must not be stopped after all, because more shards or votes
+/// have gone missing since their maintenance began.
+fn needed_in_maintenance(snapshot: &Snapshot) -> Vec<Reason> {
     let unreadable = snapshot.unreadable_in_maintenance;
     let names =
         snapshot.servers.iter().filter(|it| it.may_stop() && it.status.state == ServerState::Up);
     let names: Vec<String> = names.map(|server| server.status.name.clone()).collect();
-    (unreadable > snapshot.stripes.unreadable && !names.is_empty()).then(|| {
-        let text = format!(
+    let for_shards = (unreadable > 0 && !names.is_empty()).then(|| {
+        format!(
             "{} must not be stopped, though in maintenance: more shards are missing than before, and {} would become unreadable",
             listed(&names),
             counted(unreadable, "stripe")
-        );
-Reason::warn("must-not-stop", text).about(&names)
-    })
+        )
+    });
+    let for_votes = names.iter().filter_map(|name| objection_to_maintenance(snapshot, name));
+    let texts = for_shards.into_iter().chain(BTreeSet::from_iter(for_votes));
+    texts.map(|text| Reason::warn("must-not-stop", text).about(&names)).collect()
 }
 
 fn kind_of_absence(server: &Server) -> &'static str {
@@ -118,9 +131,9 @@ fn kind_of_absence(server: &Server) -> &'static str {
     }
 }
 
-/// Explains why a server is absent or about to leave, and what to do.
-fn absence(server: &Server) -> Option<String> {
-    let ServerStatus { name, address, dir, state, duty, shards_left, .. } = &server.status;
+/// Explains why a server is absent or about to leave, and what to do. `on` names its machine.
+fn absence(server: &Server, on: &str) -> Option<String> {
+    let ServerStatus { name, dir, state, duty, shards_left, .. } = &server.status;
     let state = match state {
         ServerState::Up => None,
         ServerState::Suspect => Some("not answering"),
@@ -132,7 +145,7 @@ fn absence(server: &Server) -> Option<String> {
             "server {name} was revoked: its data is rebuilt on other servers where possible; then finish the removal (okapifs machine remove {name})"
         ),
         (Some(_), _, Some(0)) if is_lost => format!(
-            "server {name} is lost, because its directory {dir} is gone; all its data has been rebuilt: remove it (okapifs server remove {name})"
+            "server {name} is lost, because its directory {dir}{on} is gone; all its data has been rebuilt: remove it (okapifs server remove {name})"
         ),
         (_, ServerDuty::Drain, Some(0)) => format!(
             "server {name} is empty: remove it (okapifs server remove {name}), or put it back into service (okapifs server drain {name} --undo)"
@@ -145,13 +158,13 @@ fn absence(server: &Server) -> Option<String> {
         ),
         (None, ..) => return None,
         (Some(_), ServerDuty::Maintenance, _) if is_lost => format!(
-            "server {name} is lost, because its directory {dir} is gone: end its maintenance, so that its data is rebuilt (okapifs server maintenance {name} --end)"
+            "server {name} is lost, because its directory {dir}{on} is gone: end its maintenance, so that its data is rebuilt (okapifs server maintenance {name} --end)"
         ),
         (Some(state), ServerDuty::Maintenance, _) => {
             format!("server {name} is {state}, for maintenance")
         }
         (Some(_), ..) if is_lost => format!(
-            "server {name} is lost, because its directory {dir} is gone: its data is rebuilt on other servers where possible; then remove it (okapifs server remove {name})"
+            "server {name} is lost, because its directory {dir}{on} is gone: its data is rebuilt on other servers where possible; then remove it (okapifs server remove {name})"
         ),
         (Some(state), ..) if server.is_stop_announced => {
             format!("server {name} is {state}, for maintenance")
@@ -166,15 +179,16 @@ fn absence(server: &Server) -> Option<String> {
             };
             let start = match &server.absence {
                 Some(Absence::DiskAway(disk)) => format!(
-                    "its disk is missing; mount it ({disk}). If it is now at another path or in another machine, or was replaced, run `okapifs server add{} --disk DIR` there. If it has failed, replace it (it was {})",
+                    "its disk is missing; mount it{on} ({disk}). If it is now at another path or in another machine, or was replaced, run `okapifs server add{} --disk DIR` there. If it has failed, replace it (it was {})",
                     if server.status.is_fast() { " --fast" } else { "" },
                     server.disk
                 ),
                 Some(Absence::Failing(why)) => {
-                    format!("its agent keeps restarting it, but {why}; fix that")
+                    format!("its agent keeps restarting it, but {why}; fix that{on}")
                 }
+                _ if let Some(why) = &server.other_time => format!("it runs{on}, but {why}"),
                 _ if server.status.is_lent() => {
-                    "it did not shut down cleanly; mount there again".to_owned()
+                    format!("it did not shut down cleanly; mount again{on}")
                 }
                 _ if server
                     .status
@@ -184,11 +198,10 @@ fn absence(server: &Server) -> Option<String> {
                     .is_some() =>
                 {
                     format!(
-                        "its scan has stopped; check its disk and its log, and start it if it is not running (its directory is {dir} on {})",
-                        host(address)
+                        "its scan has stopped; check its disk and its log, and start it if it is not running (its directory is {dir}{on})"
                     )
                 }
-                _ => format!("{SILENCE_ADVICE} (its directory is {dir} on {})", host(address)),
+                _ => format!("{SILENCE_ADVICE} (its directory is {dir}{on})"),
             };
             format!("server {name} is {is}: {start}{or}")
         }
@@ -203,8 +216,8 @@ fn fullness(server: &ServerStatus) -> Option<(&'static str, String)> {
         let text = format!(
             "server {name} is full: the rest of its disk is kept in reserve (see \"Full disks and free space\" in docs/reference/storage.md), or it has no free inodes (df -i); delete files, or add a server"
         );
-        return Some(("server-full", text));
+        return Some((SERVER_FULL, text));
     }
     let text = format!("server {name} is nearly full: delete files, or add a server");
-    is_nearly_full(usage).then_some(("server-nearly-full", text))
+    is_nearly_full(usage).then_some((SERVER_NEARLY_FULL, text))
 }

@@ -19,6 +19,7 @@ fn server(name: &str) -> Server {
         runs_without_disk: false,
         is_stop_announced: false,
         failing_paths: BTreeMap::new(),
+        other_time: None,
         disk: disk_label("/a", None, None),
         is_presumed: false,
         is_away: false,
@@ -85,7 +86,7 @@ const CASES: &[Case] = &[
         |now| now.servers[0].status.state = ServerState::Down,
         Health::Warn,
         &[
-            "server a is down: check its log, and whether its disk is full, frozen or unplugged; start the process if it has exited (its directory is /a on 192.0.2.1)",
+            "server a is down: check its log, and whether its disk is full, frozen or unplugged; start the process if it has exited (its directory is /a on machine host1)",
         ],
     ),
     (
@@ -486,8 +487,10 @@ fn a_machine_is_needed_when_it_has_the_majority_of_the_monitors() {
 #[test]
 fn a_machine_is_needed_while_the_other_two_cannot_reach_each_other() {
     let mut now = well();
-    now.monitors[1].id = MonitorId(9);
-    now.servers[2].failing_paths.insert(MonitorId(9), "no answer".to_owned());
+    (now.monitors[1].id, now.monitors[2].id) = (MonitorId(8), MonitorId(9));
+    now.broken_monitor_paths.insert((MonitorId(8), MonitorId(9)), "no answer".to_owned());
+    assert!(judge(&now).1[0].starts_with("monitor-b on machine host2 cannot reach monitor-c at "));
+    assert_eq!(to_spare(&now), 0);
     let is_needed = |name: &str| !needed_beside(&now, &[name.to_owned()]).is_empty();
     assert_eq!(["a", "b", "c"].map(is_needed), [true, false, false]);
 }
@@ -507,6 +510,32 @@ fn a_voter_that_may_stop_or_lacks_space_is_not_counted_on() {
         assert!(objection_to_maintenance(&now, "a").is_some_and(|why| why.starts_with("host1 ")));
         assert_eq!(objection_to_maintenance(&now, "c"), None);
     }
+}
+
+#[test]
+fn a_monitor_can_be_asked_about_by_its_own_name() {
+    let (mut now, named) = (well(), ["monitor-a".to_owned()]);
+    assert_eq!(needed_beside(&now, &named), [""; 0]);
+    now.monitors[2].state = ServerState::Down;
+    assert_eq!(needed_beside(&now, &named), named);
+}
+
+#[test]
+fn a_machine_in_maintenance_is_warned_of_once_its_vote_is_needed() {
+    let mut now = well();
+    now.servers[0].status.duty = ServerDuty::Maintenance;
+    now.monitors[2].state = ServerState::Down;
+    assert!(judge(&now).1.iter().any(|it| it.starts_with("host1 must not be stopped: ")));
+}
+
+#[test]
+fn a_machine_that_answers_with_a_wrong_time_is_not_called_down() {
+    let mut now = well();
+    switch_off_b(&mut now);
+    now.servers[1].other_time = Some("its clock says noon".to_owned());
+    let said = judge(&now).1.join("\n");
+    assert!(said.contains("it runs on machine host2, but its clock says noon"), "{said}");
+    assert!(!said.contains("down or cut off"), "{said}");
 }
 
 #[test]

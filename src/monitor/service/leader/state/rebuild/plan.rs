@@ -769,6 +769,11 @@ impl Plan {
         orders.fold((0, 0), |(count, bytes), order| (count + 1, bytes + order.demand.bytes))
     }
 
+    /// Starts counting anew, because no shard is left to rebuild.
+    pub(crate) fn forget_progress(&mut self) {
+        self.healed = Done::default();
+    }
+
     pub(crate) fn progress(&mut self, now: Duration) -> Progress {
         Progress {
             shards_done: self.healed.shards,

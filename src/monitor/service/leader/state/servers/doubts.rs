@@ -64,6 +64,8 @@ pub(super) struct Pings {
     was_answered: bool,
     /// The number of consecutive rounds without an answer, while the server was up.
     misses: u32,
+    /// The two clocks, if the last round has failed because of them.
+    other_time: Option<String>,
     /// For each monitor whose last ping failed: how many have failed in a row, and why.
     paths: BTreeMap<MonitorId, (u32, String)>,
 }
@@ -133,7 +135,7 @@ impl Servers {
             Echo::Answered => pings.judge(&round.name, None),
             Echo::BadDisk if round.is_silent => pings.judge(&round.name, Some(Doubt::DeadDisk)),
             Echo::BadDisk => pings.judge(&round.name, Some(Doubt::FailingDisk)),
-            Echo::Unanswered(_) => {}
+            Echo::Unanswered(_) | Echo::OtherTime(_) => {}
         }
     }
 
@@ -144,9 +146,14 @@ impl Servers {
         if echoes.is_empty() {
             return;
         }
-        let was_answered = echoes.iter().any(|(_, echo)| !matches!(echo, Echo::Unanswered(_)));
+        let was_answered =
+            echoes.iter().any(|(_, it)| matches!(it, Echo::Answered | Echo::BadDisk));
+        pings.other_time = echoes.iter().find_map(|(_, echo)| match echo {
+            Echo::OtherTime(why) => Some(why.clone()),
+            _ => None,
+        });
         let failed = echoes.into_iter().filter_map(|(monitor, echo)| {
-            let Echo::Unanswered(why) = echo else { return None };
+            let (Echo::Unanswered(why) | Echo::OtherTime(why)) = echo else { return None };
             let before = pings.paths.get(&monitor).map_or(0, |(misses, _)| *misses);
             // A round that no monitor gets through counts against the server, not against a path.
             Some((monitor, (before + u32::from(was_answered), why)))
@@ -171,6 +178,11 @@ impl Servers {
     pub(crate) fn runs_without_disk(&self, id: ServerId) -> bool {
         let runs = |it: &Server| it.pings.doubt == Some(Doubt::DeadDisk) && it.pings.was_answered;
         self.servers.get(&id).is_some_and(runs)
+    }
+
+    /// Returns what is wrong with the clocks, if a server's machine answers with another time.
+    pub(crate) fn other_time(&self, id: ServerId) -> Option<String> {
+        self.servers.get(&id)?.pings.other_time.clone()
     }
 
     /// Returns the doubted servers, except the lent ones that are away.
