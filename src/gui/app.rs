@@ -1,12 +1,11 @@
 //! The state that all request handlers share.
 
-use std::collections::HashMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use super::latest::Latest;
+use super::long_changes::LongChanges;
 use super::machine::{Question, ThisMachine};
 use super::mounts::Mounts;
 use super::sessions::{Sessions, secret};
@@ -26,8 +25,7 @@ pub(super) struct App {
     pub(super) traffic: Mutex<Traffic>,
     pub(super) mounts: Mounts,
     pub(super) sizes: Sizes,
-    /// The progress of each long-running change, by path.
-    pub(super) progress: Mutex<HashMap<PathBuf, String>>,
+    pub(super) long_changes: LongChanges,
     /// The IDs of the latest archive downloads that have ended, each with its error if it failed.
     pub(super) archives: Mutex<Vec<(String, Option<String>)>>,
 }
@@ -42,7 +40,7 @@ impl App {
             traffic: Mutex::default(),
             mounts: Mounts::new(Arc::clone(&host)),
             sizes: Sizes::new(),
-            progress: Mutex::default(),
+            long_changes: LongChanges::default(),
             archives: Mutex::default(),
             host,
         }

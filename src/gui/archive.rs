@@ -38,6 +38,7 @@ const OUTCOMES_MAX: usize = 64;
 
 pub(super) async fn download(app: Shared, params: Params) -> Result<Response, Failure> {
     let (path, names, at) = (params.path()?, params.names()?, params.text("at"));
+    let is_gone = params.has("gone");
     let only = names.first().filter(|_| names.len() == 1).map(OsString::as_os_str);
     let mut saved_as = only.unwrap_or_else(|| folder_name(&path)).to_owned();
     saved_as.push(".tar");
@@ -46,7 +47,7 @@ pub(super) async fn download(app: Shared, params: Params) -> Result<Response, Fa
     let pack = move |target: &Target| {
         let archive = Archive { chunks, buffer: Vec::new(), is_live: at.is_none() };
         if let Some(at) = &at
-            && let Some(last) = target.last_state(at, usize::MAX)?
+            && let Some(last) = target.last_state(Some(&**at).filter(|_| !is_gone), usize::MAX)?
         {
             return archive.pack_last_state(&last, &target.path, &names);
         }
@@ -66,7 +67,7 @@ pub(super) async fn download(app: Shared, params: Params) -> Result<Response, Fa
     };
     let chunks = stream::iter([first]).chain(stream::poll_fn(move |task| sent.poll_recv(task)));
     let body = Body::from_stream(chunks.map(Ok).chain(stream::once(end)));
-    let head = describe(Response::builder(), Path::new(&saved_as), true);
+    let head = describe(Response::builder(), Path::new(&saved_as), None);
     Ok(head.body(body).expect("all headers are ASCII"))
 }
 

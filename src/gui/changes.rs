@@ -1,13 +1,10 @@
-//! Handlers for requests that change the namespace: creating folders, renaming, moving, deleting
-//! and restoring.
+//! Handlers for requests that change the namespace: creating folders, renaming, moving and deleting.
 
 use std::ffi::OsStr;
-use std::fmt::Display;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -17,18 +14,15 @@ use serde_json::{Value, json};
 
 use super::app::Shared;
 use super::failure::{Answer, Failure};
-use super::machine::Question;
+use super::long_changes::{self, Tell};
 use super::mounts::Target;
-use super::params::{Params, decode};
-use okapifs_protocol::types::Ino;
+use super::params::{Params, decode, plain_name, readable};
 use okapifs_protocol::wire::admin::counted;
 use okapifs_runtime::clock::{Clock, SystemClock};
-use okapifs_runtime::system::beneath::{Dir, if_there};
+use okapifs_runtime::system::beneath::Dir;
 use okapifs_runtime::system::copy::give_to_owner_of;
-use okapifs_tools::restore::{self, Job, LastState, Mode, Report, Undo, Watcher, When};
+use okapifs_tools::restore;
 
-/// The maximum number of paths in the response to a restore.
-const LINES_MAX: usize = 20;
 const VOLUME: &str = "user.okapifs.volume";
 
 #[derive(serde::Deserialize)]
@@ -36,11 +30,9 @@ pub(super) struct Change {
     path: String,
     /// For a rename: the new path, in the same folder. For a move: the destination folder.
     to: Option<String>,
-    /// For a restore: the name of a snapshot, or `None` to restore a deleted file.
-    at: Option<String>,
-    /// For a rollback: only report what it would do.
-    #[serde(default)]
-    dry_run: bool,
+    /// For a move or a deletion: the entries of the folder `path` that it applies to. Without this
+    /// field, it applies to `path` itself.
+    names: Option<Vec<String>>,
 }
 
 pub(super) async fn make_dir(app: Shared, Json(change): Json<Change>) -> Answer {
@@ -70,7 +62,7 @@ pub(super) async fn move_entry(app: Shared, Json(change): Json<Change>) -> Answe
     let to = change.to.ok_or_else(|| Failure::malformed("choose a folder to move it to"))?;
     let to = decode(&to);
     let mountpoint = app.mounts.mountpoint_of(&to)?;
-    let work = move |target: &Target| {
+    let work = move |target: &Target, _: Tell<'_>| {
         let refusal = |status, why: &str| {
             let (from, to) = (target.path.display(), to.display());
             Failure(status, format!("{from} cannot be moved to {to}, {why}"))
@@ -92,7 +84,7 @@ pub(super) async fn move_entry(app: Shared, Json(change): Json<Change>) -> Answe
             return Err(conflict("because it is already there: choose another folder"));
         }
         let moved = renameat_with(&parent, name, &destination, name, RenameFlags::NOREPLACE);
-        moved.map(|()| Json(json!({}))).map_err(|errno| match errno {
+        moved.map_err(|errno| match errno {
             Errno::XDEV => across("volume"),
             Errno::EXIST => conflict("where that name already exists: rename one of the two"),
             Errno::ACCESS | Errno::PERM => {
@@ -101,7 +93,7 @@ pub(super) async fn move_entry(app: Shared, Json(change): Json<Change>) -> Answe
             _ => parent.error(name)(errno).into(),
         })
     };
-    app.mounts.at(decode(&change.path), work).await
+    change_each(&app, (&change.path, change.names), "moving", work).await
 }
 
 /// Says whether a path could be restored if it were deleted, and for how long.
@@ -135,9 +127,34 @@ pub(super) async fn delete(app: Shared, Json(change): Json<Change>) -> Answer {
                 counted(done.fetch_add(1, Ordering::Relaxed), "file")
             ));
         })?;
-        Ok(json!({}))
+        Ok(())
     };
-    with_progress(&app, &change.path, delete).await
+    change_each(&app, (&change.path, change.names), "deleting", delete).await
+}
+
+/// Changes a path, or the named entries of a folder. The failure of one entry does not stop the
+/// others, and is listed in the answer.
+async fn change_each(
+    app: &Shared,
+    (path, names): (&str, Option<Vec<String>>),
+    doing: &'static str,
+    change: impl Fn(&Target, Tell<'_>) -> Result<(), Failure> + Send + 'static,
+) -> Answer {
+    let work = move |target: &Target, tell: Tell<'_>| {
+        let Some(names) = names else { return change(target, tell).map(|()| json!({})) };
+        let names: Vec<_> = names.iter().map(|name| plain_name(name)).collect::<Result<_, _>>()?;
+        let mut failed = Vec::<Value>::new();
+        for (name, number) in names.iter().zip(1..) {
+            let step = format!("{doing} “{}” ({number} of {})", readable(name), names.len());
+            tell(&step);
+            let detail = |detail: &dyn std::fmt::Display| tell(&format_args!("{step}: {detail}"));
+            if let Err(failure) = change(&target.entry(name)?, &detail) {
+                failed.push(json!({ "name": readable(name), "error": failure.to_string() }));
+            }
+        }
+        Ok(json!({ "failed": failed }))
+    };
+    long_changes::run(app, path, work).await
 }
 
 /// Refuses to delete a tree that contains a volume. A volume has its own history or none, so the
@@ -160,93 +177,4 @@ fn refuse_volumes(parent: &Dir, name: &OsStr) -> Result<(), Failure> {
         left.extend(folders.map(|(name, _)| below.join(name)));
     }
     Ok(())
-}
-
-pub(super) async fn restore(app: Shared, Json(Change { path, at, .. }): Json<Change>) -> Answer {
-    let restore = move |target: &Target, tell: Tell<'_>| {
-        // A second click must not restore an even older version.
-        let (root, way) = target.find(None)?;
-        if at.is_none() && if_there(root.metadata(way))?.is_some() {
-            let why = format!("{} exists again: see its versions", target.path.display());
-            return Err(Failure(StatusCode::CONFLICT, why));
-        }
-        let open = &|path: &Path| target.open(path);
-        let when = match at.as_deref() {
-            Some(at) if !LastState::is_meant(&target.path, at, open)? => When::Snapshot(at),
-            _ => When::Before,
-        };
-        // The restore continues even if the user leaves the page.
-        let watcher = Watcher { progress: &|step| tell(&step), is_ended: &AtomicBool::new(false) };
-        let job = Job::new(&target.path, (when, Mode::Missing), open, watcher)?;
-        completed(&job.run(watcher)?, None)
-    };
-    with_progress(&app, &path, restore).await
-}
-
-/// Rolls a folder back to a snapshot.
-pub(super) async fn rollback(app: Shared, Json(change): Json<Change>) -> Answer {
-    let Change { path, at, dry_run, .. } = change;
-    let at = at.ok_or_else(|| Failure::malformed("choose a snapshot to roll back to"))?;
-    let (host, runtime) = (Arc::clone(&app.host), tokio::runtime::Handle::current());
-    let roll_back = move |target: &Target, tell: Tell<'_>| {
-        let watcher = Watcher { progress: &|step| tell(&step), is_ended: &AtomicBool::new(false) };
-        let wanted = (When::Snapshot(&at), Mode::Rollback);
-        let job = Job::new(&target.path, wanted, &|path| target.open(path), watcher)?;
-        if dry_run {
-            return Ok(told(&job.dry_run()));
-        }
-        let take = |directory: Ino, name: &str| {
-            let (mount, name) = (target.mountpoint.clone(), name.to_owned());
-            runtime.block_on(host.ask(Question::Snapshot { mount, directory, name })).map(drop)
-        };
-        let mut undo = Undo::default();
-        undo.secure(&job, &take, watcher)?;
-        completed(&job.run(watcher)?, Some(&undo))
-    };
-    with_progress(&app, &path, roll_back).await
-}
-
-/// Answers a restore, with an error if it is incomplete.
-fn completed(report: &Report, undo: Option<&Undo>) -> Result<Value, Failure> {
-    let failures: Vec<String> = report.failures().take(LINES_MAX).collect();
-    let mut sentences = vec![report.to_string()];
-    sentences.extend(failures.iter().cloned().chain(undo.and_then(Undo::advice)));
-    if !failures.is_empty() {
-        return Err(Failure(StatusCode::CONFLICT, sentences.join(". ")));
-    }
-    let mut answer = told(report);
-    answer["sentence"] = sentences.join("; ").into();
-    answer["undo"] = undo.map(Undo::json).into();
-    Ok(answer)
-}
-
-fn told(report: &Report) -> Value {
-    let mut answer = report.json();
-    answer["sentence"] = report.to_string().into();
-    answer["lines"] = report.failures().chain(report.planned()).take(LINES_MAX).collect();
-    answer["planned"].take();
-    answer
-}
-
-/// Reports the progress of a deletion or restore of the given path.
-pub(super) async fn progress(app: Shared, params: Params) -> Answer {
-    Ok(Json(json!({ "sentence": app.progress.lock().get(&params.path()?) })))
-}
-
-type Tell<'a> = &'a (dyn Fn(&dyn Display) + Sync);
-
-async fn with_progress(
-    app: &Shared,
-    path: &str,
-    work: impl FnOnce(&Target, Tell<'_>) -> Result<Value, Failure> + Send + 'static,
-) -> Answer {
-    let shared = Arc::clone(app);
-    let watched = move |target: &Target| {
-        let done = work(target, &|step| {
-            shared.progress.lock().insert(target.path.clone(), step.to_string());
-        });
-        shared.progress.lock().remove(&target.path);
-        done.map(Json)
-    };
-    app.mounts.at(decode(path), watched).await
 }

@@ -57,6 +57,6 @@ pub(super) struct Duty {
 
 pub(super) async fn set_duty(app: Shared, Json(Duty { name, duty, end }): Json<Duty>) -> Answer {
     let done = app.host.ask(Question::SetDuty { name, duty, end }).await;
-    app.status.expire();
+    app.status.refresh().await;
     done.map(Json).map_err(|why| Failure(StatusCode::CONFLICT, why))
 }

@@ -39,7 +39,8 @@ pub(super) async fn file(
         let (head, range) = part(&file.metadata().map_err(dir.error(&way))?, &asked);
         let (chunks, mut sent) = mpsc::channel(CHUNKS_AHEAD);
         let body = Body::from_stream(futures::stream::poll_fn(move |task| sent.poll_recv(task)));
-        let response = describe(head, &target.path, is_saved).body(body);
+        let kind = if is_saved { None } else { shown_as(&target.path, &file) };
+        let response = describe(head, &target.path, kind).body(body);
         if opened.send(response.expect("all headers are ASCII")).is_ok() {
             send(&file, range, &chunks);
         }
@@ -91,9 +92,14 @@ fn part(file: &Metadata, asked: &HeaderMap) -> (response::Builder, Range<u64>) {
     (head.header(header::CONTENT_LENGTH, range.end - range.start), range)
 }
 
-/// Adds the headers that say whether the browser displays or saves the file, and under which name.
-pub(super) fn describe(head: response::Builder, path: &Path, is_saved: bool) -> response::Builder {
-    let (how, kind) = match shown_as(path).filter(|_| !is_saved) {
+/// Adds the headers that say whether the browser displays the file as this type or saves it, and
+/// under which name.
+pub(super) fn describe(
+    head: response::Builder,
+    path: &Path,
+    shown_as: Option<&str>,
+) -> response::Builder {
+    let (how, kind) = match shown_as {
         Some(kind) => ("inline", kind),
         None => ("attachment", "application/octet-stream"),
     };
@@ -107,8 +113,8 @@ pub(super) fn describe(head: response::Builder, path: &Path, is_saved: bool) -> 
         .header(header::CONTENT_SECURITY_POLICY, format!("{policy}; frame-ancestors 'none'"))
 }
 
-fn shown_as(path: &Path) -> Option<&'static str> {
-    Some(match path.extension()?.to_ascii_lowercase().to_str()? {
+fn shown_as(path: &Path, file: &File) -> Option<&'static str> {
+    Some(match &*path.extension().unwrap_or_default().to_string_lossy().to_lowercase() {
         "png" => "image/png",
         "jpg" | "jpeg" => "image/jpeg",
         "gif" => "image/gif",
@@ -119,8 +125,13 @@ fn shown_as(path: &Path) -> Option<&'static str> {
         "mp3" => "audio/mpeg",
         "ogg" => "audio/ogg",
         "flac" => "audio/flac",
-        "txt" | "md" | "log" | "csv" | "tsv" | "json" | "toml" | "yaml" | "yml" | "ini"
-        | "conf" | "tex" | "sh" | "py" | "rs" | "c" | "h" => "text/plain; charset=utf-8",
-        _ => return None,
+        "html" | "htm" | "svg" | "pdf" => return None,
+        _ => is_text(file).then_some("text/plain; charset=utf-8")?,
     })
+}
+
+/// Returns true if a file begins without a zero byte, as `grep` and `git` judge text.
+fn is_text(file: &File) -> bool {
+    let mut start = [0; 4096];
+    file.read_at(&mut start, 0).is_ok_and(|length| !start[..length].contains(&0))
 }

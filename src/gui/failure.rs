@@ -1,5 +1,7 @@
 //! Error responses for the web UI: an HTTP status and a sentence that tells the user what to do.
 
+use std::path::Path;
+
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -8,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinError;
 
 use okapifs_runtime::system::beneath::PathError;
-use okapifs_tools::restore;
+use okapifs_tools::restore::{self, printable};
 
 pub(super) type Answer = Result<Json<Value>, Failure>;
 
@@ -66,13 +68,31 @@ impl From<PathError> for Failure {
 
 impl From<restore::Error> for Failure {
     fn from(error: restore::Error) -> Self {
+        use restore::Error::*;
+        // The errors' own sentences give advice for the command line.
+        let about =
+            |status, path: &Path, why: &str| Self(status, format!("{} {why}", printable(path)));
         match error {
-            restore::Error::Io(error) => error.into(),
-            restore::Error::NoSnapshot { .. }
-            | restore::Error::SnapshotGone(_)
-            | restore::Error::VolumeGone(_)
-            | restore::Error::NotInSnapshot { .. }
-            | restore::Error::NotAtTime(_) => Self(StatusCode::NOT_FOUND, error.to_string()),
+            Io(error) => error.into(),
+            SnapshotGone(path) | NotInSnapshot { path, .. } | NotAtTime(path) => about(
+                StatusCode::NOT_FOUND,
+                &path,
+                "is not in that snapshot, or the snapshot is gone: reload the page, and choose another time",
+            ),
+            NoSnapshot { .. } | VolumeGone(_) => Self(StatusCode::NOT_FOUND, error.to_string()),
+            OnlyPartial(path) | DirectoryExists(path) => {
+                about(StatusCode::CONFLICT, &path, "has several versions: choose a time in History")
+            }
+            OtherKind(path) => about(
+                StatusCode::CONFLICT,
+                &path,
+                "has changed from a file to a folder or back: rename it first",
+            ),
+            Moved(path) => about(
+                StatusCode::CONFLICT,
+                &path,
+                "was not deleted, but renamed or moved: move it back, or choose a time in History to get a copy",
+            ),
             _ => Self(StatusCode::CONFLICT, error.to_string()),
         }
     }

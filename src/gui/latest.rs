@@ -27,6 +27,7 @@ pub(super) struct Latest {
     host: Arc<ThisMachine>,
     question: Question,
     known: Mutex<Known>,
+    asking: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -51,7 +52,12 @@ impl Known {
 
 impl Latest {
     pub(super) fn new(host: Arc<ThisMachine>, question: Question) -> Arc<Self> {
-        Arc::new(Self { host, question, known: Mutex::default() })
+        Arc::new(Self {
+            host,
+            question,
+            known: Mutex::default(),
+            asking: tokio::sync::Mutex::default(),
+        })
     }
 
     /// Returns the fields of the latest reply, if there is one, plus `age_s`, `waiting_s` and
@@ -70,12 +76,14 @@ impl Latest {
         told
     }
 
-    /// Ends the pause after a change, so that the next poll sees the change.
-    pub(super) fn expire(&self) {
-        self.known.lock().rests_until = None;
+    /// Asks again after a change, so that the next poll sees the change.
+    pub(super) async fn refresh(self: &Arc<Self>) {
+        drop(tokio::time::timeout(REST_MAX, task::spawn(Arc::clone(self).ask())).await);
     }
 
     async fn ask(self: Arc<Self>) {
+        // An earlier query must not overwrite the answer to a later one.
+        let _turn = self.asking.lock().await;
         let since = Instant::now();
         let answer = self.host.ask(self.question.clone()).await;
         let now = Instant::now();

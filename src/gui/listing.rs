@@ -2,11 +2,15 @@
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use axum::Json;
 use serde_json::{Value, json};
+use unicode_normalization::UnicodeNormalization;
+use unicode_normalization::char::is_combining_mark;
 
 use super::app::Shared;
 use super::failure::{Answer, Failure};
@@ -21,6 +25,9 @@ use okapifs_tools::restore::{self, LastState, Snapshot, Version};
 /// attributes are fetched for only this many, because each may need a query to the monitors.
 const PAGE_ENTRIES: usize = 200;
 
+/// The snapshots that cannot be compared within this time are all listed.
+const COMPARING_TIME: Duration = Duration::from_secs(2);
+
 #[derive(Clone, Copy, PartialEq)]
 enum Order {
     Name,
@@ -30,7 +37,7 @@ enum Order {
 
 /// Selects the entries to list.
 struct Page {
-    /// A substring that the names must contain, in lower case.
+    /// A substring that the names must contain, [`folded`].
     part: String,
     only_folders: bool,
     order: Order,
@@ -57,7 +64,7 @@ impl Page {
             Some(_) => return Err(Failure::malformed("write name, size or time after sort=")),
         };
         Ok(Self {
-            part: params.text("match").unwrap_or_default().to_lowercase(),
+            part: folded(params.text("match").unwrap_or_default().trim().as_ref()),
             only_folders: params.has("folders"),
             order,
             is_descending: params.has("descending"),
@@ -121,8 +128,9 @@ impl Page {
     }
 }
 
+/// Returns a name in lower case and without accents, however they were encoded.
 fn folded(name: &OsStr) -> String {
-    name.to_string_lossy().to_lowercase()
+    name.to_string_lossy().to_lowercase().nfd().filter(|it| !is_combining_mark(*it)).collect()
 }
 
 /// Returns a sort key that puts `2` before `10`, by prefixing each number with its length.
@@ -147,7 +155,9 @@ pub(super) async fn dir(app: Shared, params: Params) -> Answer {
         None if is_gone => gone(target, &page),
         None => live(target, &Page { sizes, ..page }),
     };
-    app.mounts.at(params.path()?, list).await.map(Json)
+    let mut answer = app.mounts.at(params.path()?, list).await?;
+    answer["changes"] = app.long_changes.near(&params.path()?);
+    Ok(Json(answer))
 }
 
 pub(super) async fn folder_sizes(app: Shared, params: Params) -> Answer {
@@ -166,7 +176,7 @@ fn live(target: &Target, page: &Page) -> Result<Value, Failure> {
 }
 
 fn as_it_was(target: &Target, at: &str, page: &Page) -> Result<Value, Failure> {
-    if let Some(last) = target.last_state(at, 1)? {
+    if let Some(last) = target.last_state(Some(at), 1)? {
         return last_state(target, &last, page);
     }
     let (above, way) = target.find(Some(at))?;
@@ -259,7 +269,8 @@ pub(super) async fn versions(app: Shared, params: Params) -> Answer {
     app.mounts.at(params.path()?, list).await
 }
 
-/// Lists the snapshots that contain a folder, which may have been deleted since.
+/// Lists the snapshots that contain a folder, which may have been deleted since. An automatic one is
+/// left out if the next shows the same tree.
 pub(super) async fn snapshots(app: Shared, params: Params) -> Answer {
     let told = |snapshot: Snapshot| {
         let (time, automatic) = (timestamp(snapshot.made).seconds, snapshot.is_automatic());
@@ -267,9 +278,36 @@ pub(super) async fn snapshots(app: Shared, params: Params) -> Answer {
     };
     let list = move |target: &Target| {
         let versions = restore::versions(&target.path, &|path| target.open(path))?;
-        Ok(Json(versions.into_iter().filter_map(|version| version.snapshot).map(told).collect()))
+        let deadline = Instant::now() + COMPARING_TIME;
+        let (mut distinct, mut next) = (Vec::new(), None);
+        for snapshot in versions.into_iter().rev().filter_map(|version| version.snapshot) {
+            let digest = digest_at(target, &snapshot, deadline);
+            if digest.is_none() || digest != next || !snapshot.is_automatic() {
+                distinct.push(told(snapshot));
+            }
+            next = digest;
+        }
+        Ok(Json(distinct.into_iter().rev().collect()))
     };
     app.mounts.at(params.path()?, list).await
+}
+
+/// Returns a hash of the names and change times in a folder's tree, if all can be read in time.
+fn digest_at(target: &Target, snapshot: &Snapshot, deadline: Instant) -> Option<u64> {
+    let in_time = || (Instant::now() < deadline).then_some(());
+    in_time()?;
+    let (dir, top) = target.find(Some(&snapshot.name)).ok()?;
+    let (mut hasher, mut left) = (DefaultHasher::new(), vec![top.clone()]);
+    while let Some(way) = left.pop() {
+        in_time()?;
+        let found = dir.metadata(&way).ok()?;
+        (way.strip_prefix(&top).ok()?, found.len(), found.ctime(), found.ctime_nsec())
+            .hash(&mut hasher);
+        if found.is_dir() {
+            left.extend(dir.dir(&way).ok()?.names().ok()?.iter().map(|(name, _)| way.join(name)));
+        }
+    }
+    Some(hasher.finish())
 }
 
 #[cfg(test)]

@@ -81,6 +81,12 @@ impl Target {
         self.caller.strong_count() > 0
     }
 
+    /// Returns the target for an entry of this folder.
+    pub(super) fn entry(&self, name: &OsStr) -> Result<Self, PathError> {
+        let (mountpoint, caller) = (self.mountpoint.clone(), self.caller.clone());
+        Ok(Self { path: self.path.join(name), mountpoint, root: self.root.dir("")?, caller })
+    }
+
     /// Opens any directory of the same mount.
     pub(super) fn open(&self, path: &Path) -> Result<Dir, PathError> {
         self.root.dir(self.below(path)?)
@@ -101,9 +107,13 @@ impl Target {
         Ok((place.dir.dir("")?, place.way(Some(&snapshot))))
     }
 
-    /// If the target is a deleted folder that was last seen in this snapshot, returns the files
-    /// that a restore would bring back, down to `depth` levels.
-    pub(super) fn last_state(&self, at: &str, depth: usize) -> Result<Option<LastState>, Failure> {
+    /// If the target is a deleted folder that was last seen in this snapshot, or in any, returns
+    /// the files that a restore would bring back, down to `depth` levels.
+    pub(super) fn last_state(
+        &self,
+        at: Option<&str>,
+        depth: usize,
+    ) -> Result<Option<LastState>, Failure> {
         Ok(LastState::read(&self.path, (at, depth), &|path| self.open(path))?)
     }
 

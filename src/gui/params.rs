@@ -74,11 +74,16 @@ impl Params {
 
     /// Returns the values of all `name` parameters. Each must be a single path component.
     pub(super) fn names(&self) -> Result<BTreeSet<OsString>, Failure> {
-        let checked = |name: PathBuf| match name.file_name() == Some(name.as_os_str()) {
-            true => Ok(name.into_os_string()),
-            false => Err(Failure::malformed("write a name without a slash after name=")),
-        };
-        self.all("name").map(decode).map(checked).collect()
+        self.all("name").map(plain_name).collect()
+    }
+}
+
+/// Decodes the name of a folder's entry.
+pub(super) fn plain_name(encoded: &str) -> Result<OsString, Failure> {
+    let name = decode(encoded);
+    match name.file_name() == Some(name.as_os_str()) {
+        true => Ok(name.into_os_string()),
+        false => Err(Failure::malformed("write each name without a slash")),
     }
 }
 

@@ -22,7 +22,9 @@ use super::machine::ThisMachine;
 use super::params::encode;
 use super::peer::Peer;
 use super::sessions::secret;
-use super::{archive, assets, changes, cluster, download, listing, traffic, upload};
+use super::{
+    archive, assets, changes, cluster, download, listing, long_changes, restoring, traffic, upload,
+};
 use okapifs_runtime::clock::{Clock, SleeplessClock};
 
 /// The server takes the first free port in this range, or any port if all are in use.
@@ -124,9 +126,9 @@ fn routes(app: &Arc<App>) -> Router {
         .route("/move", post(changes::move_entry))
         .route("/retention", get(changes::retention))
         .route("/delete", post(changes::delete))
-        .route("/restore", post(changes::restore))
-        .route("/rollback", post(changes::rollback))
-        .route("/progress", get(changes::progress))
+        .route("/restore", post(restoring::restore))
+        .route("/rollback", post(restoring::rollback))
+        .route("/progress", get(long_changes::progress))
         // Guards all routes above it.
         .route_layer(from_fn_with_state(Arc::clone(app), require_session))
         .route("/session", post(begin_session));

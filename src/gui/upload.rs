@@ -39,6 +39,9 @@ pub(super) async fn file(app: Shared, params: Params, body: Body) -> Answer {
             new.write_all(&chunk).map_err(parent.error(name))?;
         }
         new.sync_all().map_err(parent.error(name))?;
+        if !target.is_awaited() {
+            return Err(Failure::malformed("the upload was cancelled"));
+        }
         match old {
             Some(old) => replace(&parent, name, &old, &new)?,
             None => parent.link(&new, name)?,

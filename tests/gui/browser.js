@@ -32,9 +32,14 @@ export async function browse(uid, work) {
 }
 
 export const sees = (within, text) => within.getByText(text).filter({ visible: true }).first().waitFor();
+export const lacks = (within, text) => within.getByText(text).filter({ visible: true }).first().waitFor({ state: 'detached' });
 export const press = (within, name) => within.getByRole('button', { name, exact: true }).first().click();
 export const follow = (within, name) => within.getByRole('link', { name, exact: true }).first().click();
 export const row = (page, name) => page.locator('.entry').filter({ has: page.getByText(name, { exact: true }) });
+
+/** Chooses files with these names and texts for upload. */
+export const upload = (page, texts) =>
+  page.locator('[type=file]').setInputFiles(Object.entries(texts).map(([name, text]) => ({ name, mimeType: 'text/plain', buffer: Buffer.from(text) })));
 
 /** Waits until the file list begins with these names. */
 export const shows = (page, names) => until(`the list begins with ${names}`, async () =>
@@ -47,7 +52,7 @@ export async function inspect(page, name) {
     const look = `${name}-${colorScheme}-${width}`;
     await page.emulateMedia({ colorScheme });
     await page.setViewportSize({ width, height: 720 });
-    if (process.env.SCREENSHOTS) await page.screenshot({ path: `${process.env.SCREENSHOTS}/${look}.png` });
+    if (process.env.SCREENSHOTS) await page.screenshot({ path: `${process.env.SCREENSHOTS}/${look}.png`, fullPage: true });
     const { violations } = await page.evaluate('axe.run({ resultTypes: ["violations"] })');
     assert.deepEqual(violations.map(({ id, nodes }) => `${look}: ${id}: ${nodes[0].html}`), []);
     assert(await page.evaluate('document.documentElement.scrollWidth <= innerWidth'), `${look} is too wide`);

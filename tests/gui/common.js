@@ -14,7 +14,7 @@ export const PATIENCE_MS = 90_000;
 
 export const run = (program, words, options) => execFileSync(program, words, { encoding: 'utf8', ...options }).trim();
 export const okapifs = (...words) => run(OKAPIFS, words);
-export const pidOf = (unit) => JSON.parse(fs.readFileSync(`${ROOT}/run/${unit}.json`)).pid;
+export const pidOf = (unit, root = ROOT) => JSON.parse(fs.readFileSync(`${root}/run/${unit}.json`)).pid;
 
 /** As after `sudo`: root, for a user who has logged in. Not every kernel knows logins. */
 export function sudo(user, ...words) {

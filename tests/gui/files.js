@@ -2,12 +2,12 @@
 
 import assert from 'node:assert/strict';
 import fs from 'node:fs';
-import { browse, follow, inspect, press, row, sees } from './browser.js';
+import { browse, follow, inspect, press, row, sees, upload } from './browser.js';
 import { ANNA, MNT, SCRATCH, okapifs, run, serveAs, until } from './common.js';
 
 const dir = `${MNT}/anna`;
 const read = (name) => fs.readFileSync(`${dir}/${name}`, 'utf8');
-const upload = (page, name, text) => page.locator('[type=file]').setInputFiles({ name, mimeType: 'text/plain', buffer: Buffer.from(text) });
+
 fs.mkdirSync(`${dir}/trip/day 1`, { recursive: true });
 fs.mkdirSync(`${MNT}/private`, { mode: 0o700 });
 for (const name of ['letter.txt', 'old.txt', 'صور العائلة.txt', '🦒 100% & more #1.md', 'trip/day 1/notes']) {
@@ -32,7 +32,7 @@ await browse(0, async (page) => {
 
   const [download] = await Promise.all([page.waitForEvent('download'), follow(row(page, 'caf\ufffd'), 'Download')]);
   assert.equal(fs.readFileSync(await download.path(), 'utf8'), 'no UTF-8');
-  await upload(page, 'letter.txt', 'second');
+  await upload(page, { 'letter.txt': 'second' });
   await press(page, 'Replace it');
   await until('it is replaced', () => read('letter.txt') === 'second');
   assert.equal(fs.statSync(`${dir}/letter.txt`).mode & 0o777, 0o640, 'no more people may read it');
@@ -69,7 +69,7 @@ await browse(0, async (page) => {
   await inspect(page, 'rollback');
   assert.equal(read('trip/day 1/notes'), 'encrypted');
   await press(page, 'Roll it back');
-  await sees(page, 'to undo this');
+  await page.getByRole('button', { name: 'Undo' }).waitFor();
   assert.deepEqual([read('trip/day 1/notes'), fs.existsSync(`${dir}/trip/ransom note`)], ['first trip/day 1/notes', false]);
 
   // By the keyboard alone.

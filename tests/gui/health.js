@@ -28,7 +28,7 @@ await browse(ANNA, async (page) => {
   const server = page.locator('.member', { hasText: 'server-2' });
   await server.locator('summary').click();
   assert.equal(await answerTo(server, 'May I stop it?'), safeToStop('server-2'));
-  assert.equal(await answerTo(page, 'May I switch it off?'), safeToStop('server-1', 'server-2', 'server-3').replaceAll('`', '').toLowerCase());
+  assert.equal(await answerTo(page, 'May I switch it off?'), safeToStop('id:admin').replaceAll('`', '').toLowerCase());
   await inspect(page, 'machines');
   await press(server, 'Maintenance');
   await sees(server, 'in maintenance');

@@ -8,6 +8,7 @@ use std::process::Command;
 
 use crate::common::cluster::{Cluster, OKAPIFS, need_fuse, success};
 use crate::common::disks::SmallDisk;
+use crate::common::nodes::Machines;
 use crate::common::runner::{long, skip, tests};
 use crate::common::tools::need;
 use okapifs_runtime::system::copy::overwrite;
@@ -23,6 +24,10 @@ tests![
     archives_are_exact_and_moves_replace_nothing,
     root_sees_folder_sizes_and_mirrors,
     names_contents_and_other_pages_run_nothing,
+    no_old_state_is_shown_while_machines_fail: Waits,
+    a_connection_that_stalls_or_breaks_is_noticed_and_loses_nothing,
+    a_click_does_what_was_shown_and_no_more,
+    names_are_found_sorted_and_opened_as_people_expect,
     a_node_may_do_without,
     an_upload_in_place_that_does_not_fit_keeps_the_old_content,
 ];
@@ -87,18 +92,49 @@ fn the_activity_page_shows_names_as_text() {
     play("activity.js");
 }
 
-fn play(scenario: &str) {
+fn a_connection_that_stalls_or_breaks_is_noticed_and_loses_nothing() {
+    play("connection.js");
+}
+
+fn a_click_does_what_was_shown_and_no_more() {
+    play("clicks.js");
+}
+
+fn names_are_found_sorted_and_opened_as_people_expect() {
+    play("names.js");
+}
+
+fn no_old_state_is_shown_while_machines_fail() {
+    let mut node = browser("machines.js");
+    need(&["xfs_io"]);
+    let mut machines = Machines::new(3600);
+    let disk = machines.format_disk("disk", "ext4");
+    machines.init();
+    for options in [&[][..], &["--disk", &disk]] {
+        machines.join(&machines.token(&[]), options);
+    }
+    machines.wait_for(1, &["monitor-1", "monitor-host2", "monitor-host3"], 3);
+    node.env("OKAPIFS_CLUSTER", machines.home(1)).env("MNT", machines.mount(1)).env("DISK", disk);
+    print!("{}", success(node.env("SCRATCH", machines.scratch())));
+}
+
+/// Returns the command that plays a scenario.
+fn browser(scenario: &str) -> Command {
     need(&["node", "chromium", "setpriv"]);
     let scenarios = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/gui");
     if !scenarios.join("node_modules").exists() {
         skip("playwright-core is not installed: npm ci --prefix tests/gui");
     }
-    let cluster = Cluster::new(3, 2, 1);
+    let mut node = Command::new("node");
+    node.arg(scenarios.join(scenario)).env("OKAPIFS", OKAPIFS).env("LONG", long().to_string());
+    node
+}
+
+fn play(scenario: &str) {
+    let (mut node, cluster) = (browser(scenario), Cluster::new(3, 2, 1));
     cluster.wait_healthy();
     // Other users have to get to the mount.
     fs::set_permissions(cluster.scratch(), Permissions::from_mode(0o755)).expect("changed");
-    let mut node = Command::new("node");
-    node.arg(scenarios.join(scenario)).env("OKAPIFS", OKAPIFS).env("LONG", long().to_string());
     node.env("OKAPIFS_CLUSTER", cluster.root()).env("MNT", cluster.mnt());
     print!("{}", success(node.env("SCRATCH", cluster.scratch())));
 }

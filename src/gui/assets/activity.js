@@ -19,7 +19,7 @@ function textRows(parent, tag) {
 function tableCard(title, ifEmpty, control) {
   const [head, body, note] = [el('thead'), el('tbody'), notice()];
   const [showHead, showBody] = [textRows(head, 'th'), textRows(body, 'td')];
-  const frame = el('div.scrolling', { hidden: true, tabIndex: 0, role: 'region', ariaLabel: title }, el('table', head, body));
+  const frame = el('div.scrolling.current', { hidden: true, tabIndex: 0, role: 'region', ariaLabel: title }, el('table', head, body));
   function show({ says: { table: [heading, ...all], notes } }) {
     frame.hidden = !all.length;
     showHead([heading]);

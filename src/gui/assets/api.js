@@ -1,11 +1,13 @@
 // Asking the process that serves these pages.
 
-const POLL_MS = 2000;
+export const POLL_MS = 2000;
 // Slow requests are polled less often.
 const REST_FACTOR = 9;
 const REST_MAX_MS = 30_000;
 
-export const GONE = 'the process behind this page does not answer: run `okapifs gui` for a new link';
+const PROMPT_MS = 5000;
+
+export const GONE = 'the process behind this page does not answer: check the connection, or run `okapifs gui` for a new link';
 
 /** Builds a query string. `path` and `name` must already be percent-encoded. Empty and false values are omitted. */
 export function query(params) {
@@ -19,15 +21,20 @@ export function failure(status, answer) {
   return Object.assign(new Error(answer?.error ?? `the request was refused (${status}): reload the page`), { status });
 }
 
+export function unreachable(error) {
+  throw error.name === 'AbortError' ? error : new Error(GONE);
+}
+
 async function call(address, options) {
-  const response = await fetch(address, options).catch((error) => {
-    throw error.name === 'AbortError' ? error : new Error(GONE);
-  });
-  if (response.ok) return response.json();
+  const response = await fetch(address, options).catch(unreachable);
+  if (response.ok) return response.json().catch(unreachable);
   throw failure(response.status, await response.json().catch(() => null));
 }
 
 export const get = (name, params, signal) => call(url(name, params), { signal });
+
+/** Asks for something that the process knows without waiting, so that silence means that the connection has stalled. */
+export const getPromptly = (name, signal) => get(name, {}, AbortSignal.any([signal, AbortSignal.timeout(PROMPT_MS)]));
 
 export const post = (name, body) =>
   call(url(name), { method: 'POST', headers: { 'content-type': 'application/json' }, body: JSON.stringify(body) });
@@ -47,8 +54,13 @@ export function poll(ended, step, fail, hiddenMs) {
     if (ended.aborted) return;
     const { signal } = (turn = new AbortController());
     const begun = performance.now();
-    const wanted = await step(signal).catch((error) => void (signal.aborted || fail(error)));
-    const rest = Math.min(Math.max(POLL_MS, (performance.now() - begun) * REST_FACTOR), REST_MAX_MS);
+    let factor = REST_FACTOR;
+    const wanted = await step(signal).catch((error) => {
+      // A request that never arrived has caused no load.
+      if (!error.status) factor = 0;
+      if (!signal.aborted) fail(error);
+    });
+    const rest = Math.min(Math.max(POLL_MS, (performance.now() - begun) * factor), REST_MAX_MS);
     const pause = wanted ?? (document.hidden ? hiddenMs : rest);
     if (pause && !signal.aborted) timer = setTimeout(run, pause);
   }

@@ -1,6 +1,8 @@
 // Elements are made once and then only told what has changed, so that focus and selection survive each update.
 // Text never becomes markup.
 
+import { withLocalTimes } from './text.js';
+
 const QUICK_MS = 300;
 
 /** An element: el('a.button', {href}, 'text', child). Properties may be left out. */
@@ -42,8 +44,12 @@ export function rows(parent, key, make) {
   };
 }
 
-/** A command, with a button that copies it. */
+// A command with a placeholder, or without the name that it needs.
+const INCOMPLETE = /\b(DIR|HOST|MOUNT|N|NAME|PATH|SIZE|TOKEN)\b|^okapifs (down|history|join|\w+ (class|drain|remove|set))$/;
+
+/** A command, with a button that copies it if it can be run as it stands. */
 export function command(text) {
+  if (INCOMPLETE.test(text)) return el('code', text);
   const copy = button('Copy', async () => {
     copy.textContent = await navigator.clipboard.writeText(text).then(() => 'Copied', () => 'Select it by hand');
     setTimeout(() => (copy.textContent = 'Copy'), 2000);
@@ -54,16 +60,16 @@ export function command(text) {
 /** Names of servers and files keep their case. */
 const capital = (text) => text.replace(/^[a-z]+[ :,]/, (word) => word[0].toUpperCase() + word.slice(1));
 
-const COMMAND = /`(okapifs [^`]+)`|(?<=\()(okapifs [^)]+)|(?<=[,:] )(okapifs [^;]+)$/;
+const COMMAND = /`(okapifs [^`]+)`|(?<=\()(okapifs [^)]+)|(?<=[,:] |run )(okapifs [^;,]+)(?=;|$)/;
 // Nothing that a shell would make more of: sentences have names in them, which others have chosen.
 const HARMLESS = /^[\w ./:=-]+$/;
 const said = new WeakMap();
 
-/** Shows a sentence of the commands, or nothing. The commands in it can be copied. */
+/** Shows a sentence of the commands, or nothing. Its times become local, and its commands can be copied. */
 export function say(element, sentence) {
   if (said.get(element) === sentence) return element;
   said.set(element, sentence);
-  const parts = capital(sentence ?? '').split(COMMAND);
+  const parts = capital(withLocalTimes(sentence ?? '')).split(COMMAND);
   const shown = parts.map((part, at) => (part && at % 4 && HARMLESS.test(part) ? command(part) : part));
   element.replaceChildren(...shown.filter(Boolean));
   return element;
@@ -92,6 +98,19 @@ export function notice() {
   }
   return { element, tell, soon, fail, during };
 }
+
+/** A list of sentences, and the function that shows them. */
+export function sentences(kind) {
+  const list = el(`ul${kind}`);
+  const show = rows(list, ([at]) => at, () => {
+    const item = el('li');
+    return [item, ([, sentence]) => say(item, sentence)];
+  });
+  return [list, (all) => show([...all.filter(Boolean).entries()])];
+}
+
+/** Marks an element that describes the cluster as it is now. It is hidden while that is unknown. */
+export const current = (element) => (element.classList.add('current'), element);
 
 export const section = (title, ...children) => el('section', el('h2', title), el('div', ...children));
 

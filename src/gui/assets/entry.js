@@ -30,8 +30,9 @@ export function saveArchive({ note, signal }, contents) {
 }
 
 function archiveLink(folder, path, at) {
-  const onclick = (event) => (event.preventDefault(), saveArchive(folder, { path, at }));
-  return el('a.plain', { href: url('archive', { path, at }), onclick }, 'Download');
+  const contents = { path, at, gone: folder.gone && !folder.at };
+  const onclick = (event) => (event.preventDefault(), saveArchive(folder, contents));
+  return el('a.plain', { href: url('archive', contents), onclick }, 'Download');
 }
 
 export const icon = (kind) => svg('svg', { class: `icon ${kind}`, viewBox: '0 0 20 20', 'aria-hidden': true }, svg('path', { d: ICONS[kind] }));
@@ -55,9 +56,10 @@ export function nameForm(place, ariaLabel, value, verb, close, use) {
   input.setSelectionRange(0, value.replace(/(?<=.)\.[^.]*$/, '').length);
 }
 
-/** A deletion or a restore. Says how far it is; gives its answer, or nothing. */
-export async function longChange({ note, refresh }, name, meanwhile, body) {
+/** A deletion, a move or a restore. Says how far it is; gives its answer, or nothing. `recover` may handle a failure. */
+export async function longChange({ note, refresh, ownChanges }, name, meanwhile, body, recover) {
   let isDone = false;
+  ownChanges.add(body.path);
   async function watch() {
     if (isDone) return;
     // If this fails, so does the change, and says why.
@@ -66,9 +68,9 @@ export async function longChange({ note, refresh }, name, meanwhile, body) {
     setTimeout(watch, PROGRESS_MS);
   }
   setTimeout(watch, PROGRESS_MS);
-  const answer = await note.during(meanwhile, post(name, body));
+  const answer = await note.during(meanwhile, post(name, body).catch(recover));
   isDone = true;
-  refresh();
+  refresh().then(() => ownChanges.delete(body.path));
   return answer;
 }
 
@@ -98,7 +100,12 @@ async function versions({ path }, folder, panel, close) {
 }
 
 function rename({ path, name }, folder, panel, close) {
-  nameForm(panel, 'New name', name, 'Rename it', close, (to) => post('rename', { path, to: child(folder.path, to) }).then(folder.refresh));
+  nameForm(panel, 'New name', name, 'Rename it', close, async (to) => {
+    await post('rename', { path, to: child(folder.path, to) });
+    await folder.refresh();
+    const renamed = [...document.querySelectorAll('.entry')].find((row) => row.querySelector('bdi').textContent === to);
+    (renamed?.querySelector('a, button') ?? document.querySelector('[type=search]')).focus();
+  });
 }
 
 async function remove({ path, name, kind }, folder, panel, close) {
@@ -158,6 +165,7 @@ export function entryRow(entry, folder, checkbox) {
   return [row, (now) => {
     const count = kind === 'file' ? now.size : now.usage?.bytes;
     setText(size, count === undefined ? '' : bytes(count));
+    for (const element of actions) if (element) element.hidden = now.isChanging;
     size.title = now.usage ? usageDetails(now.usage) : '';
     setText(date, now.seen ? `last seen ${time(now.seen)}` : time(now.mtime));
   }];

@@ -17,7 +17,9 @@ export function followEvents(ended, show, fail) {
 
 export function eventRows() {
   const list = el('ul');
-  const make = ({ time, subject, text }) => [el('li.event', el('span.quiet', exactTime(time)), el('span', el('bdi', subject), `: ${withLocalTimes(text)}`))];
+  const make = ({ time, kind, subject, text }) => [
+    el('li.event', el('span.quiet', exactTime(time)), el('span', el('bdi', subject), `: ${withLocalTimes(text)} `, el('span.tag', kind.replaceAll('-', ' ')))),
+  ];
   return [list, rows(list, (event) => event.number, make)];
 }
 

@@ -1,6 +1,6 @@
 // How the cluster is: asked once for all pages, and shown in the title and the icon of the tab.
 
-import { get, poll, soon } from './api.js';
+import { getPromptly, poll, soon } from './api.js';
 
 const HEADLINES = { ok: 'All is well', warn: 'Something needs attention', error: 'Something is wrong' };
 // An election takes less.
@@ -19,16 +19,21 @@ function judge({ health, reasons, trouble, waiting_s, age_s }) {
 
 export function watchHealth(ended, signedOut) {
   const listeners = new Set();
-  let latest;
+  let latest, heardAt;
   function tell(status, verdict) {
     latest = [status, verdict];
+    // This hides every element of the class `current`.
+    document.body.classList.toggle('outdated', !verdict.isFresh);
     document.title = `${verdict.headline} · OkapiFS`;
     const icon = document.querySelector('link[rel=icon]');
     if (!icon.href.endsWith(`/${verdict.level}.svg`)) icon.href = `/${verdict.level}.svg`;
     for (const listener of listeners) listener(...latest);
   }
   async function ask(signal) {
-    const status = await get('status', {}, signal);
+    // The tab was hidden, or the computer has slept.
+    if (latest?.[1].isFresh && Date.now() - heardAt > FRESH_S * 1000) tell({}, judge({}));
+    const status = await getPromptly('status', signal);
+    heardAt = Date.now();
     tell(status, judge(status));
     return soon(status);
   }
@@ -38,10 +43,10 @@ export function watchHealth(ended, signedOut) {
   }
   return {
     refresh: poll(ended, ask, fail, HIDDEN_MS),
-    /** A value that changes whenever the result of a query about losses may change. */
+    /** A value that changes whenever an answer about stopping or draining a server may change. */
     situation() {
-      const [{ servers = [], monitors = [], stripes, says }, { headline }] = latest;
-      return String([headline, stripes?.at_risk > 0, says?.may_stop, [...servers, ...monitors].map(({ state, duty }) => [state, duty])]);
+      const [{ servers = [], monitors = [], says }, { headline }] = latest;
+      return String([headline, says?.problems, [...servers, ...monitors].map(({ state, duty }) => [state, duty])]);
     },
     listen(signal, listener) {
       listeners.add(listener);

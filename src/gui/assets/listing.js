@@ -1,9 +1,10 @@
 // The table of a folder's entries, with its filter, its sortable headings and its pages.
 
 import { get, poll, query } from './api.js';
-import { button, el, notice, rows, setText } from './dom.js';
+import { button, el, notice, rows, sentences, setText } from './dom.js';
 import { entryRow } from './entry.js';
 import { selection } from './selection.js';
+import { readable } from './text.js';
 
 const TYPING_MS = 200;
 // Measuring a large tree keeps the monitors busy, so the pause after it is a multiple of the time that it took.
@@ -75,6 +76,7 @@ export function listing(view, folder) {
   const sizes = folderSizes(folder, sizeHeading, () => reload());
   const showRows = rows(body, ({ path, kind, at, since }) => query({ path, kind, at, since }), (entry) =>
     entryRow(entry, folder, chosen?.checkbox(entry)));
+  const [changesUnderWay, showChanges] = sentences('.changes');
   function show(entries) {
     table.hidden = !entries.length;
     showRows(entries);
@@ -88,8 +90,13 @@ export function listing(view, folder) {
   const [previous, next] = [['Previous', -1], ['Next', 1]].map(([label, step]) =>
     button(label, () => turnTo(from + step * pageSize).then(() => scrollTo(0, 0))));
   previous.hidden = next.hidden = true;
-  const oninput = () => (clearTimeout(typing), (typing = setTimeout(turnTo, TYPING_MS, 0)));
-  const filter = el('input', { type: 'search', placeholder: 'Filter…', ariaLabel: 'Filter by name', oninput });
+  function oninput() {
+    clearTimeout(typing);
+    typing = setTimeout(turnTo, TYPING_MS, 0);
+    // The browser's Back button brings the filter back.
+    history.replaceState({ filter: filter.value }, '');
+  }
+  const filter = el('input', { type: 'search', value: history.state?.filter ?? '', placeholder: 'Filter…', ariaLabel: 'Filter by name', oninput });
 
   async function look(signal) {
     const answer = await get('dir', { ...view, ...order, match: filter.value, from }, signal);
@@ -100,7 +107,12 @@ export function listing(view, folder) {
       from = Math.max(Math.ceil(total / pageSize) - 1, 0) * pageSize;
       return look(signal);
     }
-    show(answer.entries);
+    // This page reports its own changes elsewhere. The others began before a reload, or in another tab.
+    const changes = answer.changes.filter(({ path }) => !folder.ownChanges.has(path));
+    const running = changes.filter(({ trouble }) => !trouble);
+    showChanges(running.map(({ path, sentence }) => `${readable(path)} is being changed${sentence ? `: ${sentence}` : ''}`));
+    for (const { trouble } of changes) if (trouble) folder.note.tell(trouble, true);
+    show(answer.entries.map((entry) => ({ ...entry, isChanging: running.some(({ path }) => `${entry.path}/`.startsWith(`${path}/`)) })));
     if (!folder.isPast && answer.entries.some(({ kind }) => kind === 'dir')) sizes.measureIfDue();
     state.tell(total ? '' : whyEmpty(view, filter.value));
     [previous.hidden, next.hidden] = [!from, end === total];
@@ -108,7 +120,8 @@ export function listing(view, folder) {
     setText(count, total > pageSize ? `${first} to ${last} of ${all}` : '');
   }
   state.soon('waiting for the mount…');
-  const reload = poll(folder.signal, look, (error) => (show([]), state.fail(error)));
+  // A lost connection keeps the rows, and with them the selection.
+  const reload = poll(folder.signal, look, (error) => (error.status && show([]), state.fail(error)));
   const refresh = () => (sizes.expire(), reload());
-  return { filter, refresh, list: el('div.card', state.element, table, el('div.buttons.pager', count, sizes.offer, previous, next), chosen?.bar) };
+  return { filter, refresh, list: el('div.card', changesUnderWay, state.element, table, el('div.buttons.pager', count, sizes.offer, previous, next), chosen?.bar) };
 }

@@ -1,7 +1,7 @@
 // Which machine has what, and whether it may be switched off.
 
 import { get, post } from './api.js';
-import { button, command, el, gauge, notice, rows, section, setText } from './dom.js';
+import { button, command, current, el, gauge, notice, rows, section, sentences, setText } from './dom.js';
 
 const byName = (one, other) => one.name.localeCompare(other.name, undefined, { numeric: true });
 
@@ -18,8 +18,11 @@ function members(status, kind) {
 /** The machines of `okapifs machine list` that have a server or a monitor. */
 function machinesOf(status) {
   const [servers, monitors] = [members(status, 'servers'), members(status, 'monitors')];
+  const isAbout = ({ name, disks, monitors }, reason) =>
+    reason.split(/[\s,:;]+/).some((word) => word === name || monitors.includes(word) || disks.some(({ server }) => server === word));
   const all = status.says.machines.map((machine) => ({
     ...machine,
+    reasons: status.reasons.filter((reason) => isAbout(machine, reason)),
     servers: servers.map((server) => ({ ...server, mayStop: status.says.may_stop?.includes(server.name), disk: machine.disks.find((disk) => disk.server === server.name) })).filter(({ disk }) => disk),
     monitors: monitors.filter(({ name }) => machine.monitors.includes(name)),
   }));
@@ -27,7 +30,8 @@ function machinesOf(status) {
 }
 
 export function machinesPage({ health, signal }) {
-  const [cards, mounts, none] = [el('div'), el('ul'), el('p.quiet')];
+  const [cards, mounts, none] = [current(el('div')), el('ul'), el('p.quiet')];
+  const unknown = el('p.unknown', 'The state of the machines is not known at the moment.');
   const showMachines = rows(cards, (machine) => machine.id, (machine) => machineCard(machine, health));
   const showMounts = rows(mounts, (client) => client.id, ({ host, mountpoint, says }) => [
     el('li.line', el('span', el('bdi', host), ' ', el('code', mountpoint)), el('span.quiet', says.runs)),
@@ -39,7 +43,7 @@ export function machinesPage({ health, signal }) {
     setText(none, status.clients.length ? '' : 'No machine has it mounted.');
   });
   const adding = section('Add a machine', command('okapifs token new --role node'));
-  return [el('h1.head', 'Machines'), cards, section('Mounts', mounts, none), adding];
+  return [el('h1.head', 'Machines'), unknown, cards, current(section('Mounts', mounts, none)), adding];
 }
 
 /** The question and the duties, for one server or for all of a machine. */
@@ -49,28 +53,34 @@ function controls(name, question, health) {
   const note = notice();
   async function ask() {
     const before = health.situation();
-    const answer = await note.during('asking the monitors…', get('losses', { server: servers.map((server) => server.name) }));
+    const answer = await note.during('asking the monitors…', get('losses', { server: name }));
     if (answer && before !== health.situation()) return ask();
     if (answer) note.tell(answer.sentence, !answer.safe);
     asked = before;
   }
   async function assign(duty, end) {
     asked = undefined;
+    for (const toggle of toggles) toggle.disabled = true;
     const answer = await note.during('asking the monitors…', post('server', { name, duty, end }));
     if (answer) note.tell([answer.warning, ...answer.sentences].filter(Boolean).join('; '));
-    health.refresh();
+    await health.refresh();
+    asked = health.situation();
+    for (const toggle of toggles) toggle.disabled = false;
   }
   // A draining server keeps draining during its machine's maintenance.
   const has = (server, duty) => server.duty === duty || (duty === 'maintenance' && server.mayStop);
   const hasDuty = (duty) => servers.some((server) => has(server, duty)) && servers.every((server) => [duty, 'drain'].includes(server.duty));
-  const duties = [['maintenance', 'Maintenance', 'End maintenance'], ['drain', 'Drain', 'Stop draining']];
-  const toggles = duties.map(([duty]) => button('', () => assign(duty, hasDuty(duty))));
+  const duties = [
+    ['maintenance', 'Maintenance', 'End maintenance', 'For a reboot or a repair: the data stays where it is'],
+    ['drain', 'Drain', 'Stop draining', 'For a removal: the data moves to other servers'],
+  ];
+  const toggles = duties.map(([duty, , , title]) => Object.assign(button('', () => assign(duty, hasDuty(duty))), { title }));
   const element = el('div', el('div.buttons', button(question, ask), ...toggles), note.element);
   return [element, (all) => {
     servers = all;
-    element.hidden = !servers.length;
+    for (const toggle of toggles) toggle.hidden = !servers.length;
     duties.forEach(([duty, begin, end], at) => setText(toggles[at], hasDuty(duty) ? end : begin));
-    // A "yes" from before another machine went away must not stay.
+    // An answer holds only for the situation in which it was given.
     if (asked !== undefined && asked !== health.situation()) note.tell((asked = undefined));
   }];
 }
@@ -80,9 +90,11 @@ function machineCard({ id }, health) {
   const [buttons, showButtons] = controls(`id:${id}`, 'May I switch it off?', health);
   const showServers = rows(servers, (server) => server.id, (server) => serverRow(server, health));
   const showMonitors = rows(monitors, (monitor) => monitor.id, (monitor) => memberRow(monitor, [], []));
-  return [el('div.card', el('div.line', title, address), servers, monitors, buttons), (machine) => {
+  const [reasons, showReasons] = sentences('.reasons.warning');
+  return [el('div.card', el('div.line', title, address), reasons, servers, monitors, buttons), (machine) => {
     setText(title, machine.name);
     setText(address, machine.name === machine.address ? '' : machine.address ?? '');
+    showReasons(machine.reasons);
     showServers(machine.servers);
     showMonitors(machine.monitors);
     showButtons(machine.servers);

@@ -1,7 +1,7 @@
 // Signs in by the code of a link, and shows the page that the fragment names: #/files?path=…
 
 import { activityPage } from './activity.js';
-import { get, post } from './api.js';
+import { POLL_MS, getPromptly, post } from './api.js';
 import { el, say, setText } from './dom.js';
 import { eventsPage } from './events.js';
 import { filesPage } from './files.js';
@@ -28,12 +28,17 @@ function signedOut(error) {
   main.replaceChildren(el('h1', 'You need a new link'), say(el('p'), error.message));
 }
 
+function disconnected(error, signal) {
+  main.replaceChildren(el('h1', 'No connection'), say(el('p'), error.message));
+  setTimeout(() => signal.aborted || show(), POLL_MS);
+}
+
 async function signIn(signal) {
   const code = location.hash.match(/^#(\w+)$/)?.[1];
   if (code) history.replaceState(null, '', '#/');
   // A user who opens a link again is already signed in, so a refused code may be harmless.
   const refusal = code && (await post('session', { code }).then(() => null, (error) => error));
-  return get('about', {}, signal).catch((error) => Promise.reject(refusal ?? error));
+  return getPromptly('about', signal).catch((error) => Promise.reject(refusal ?? error));
 }
 
 /** On other pages than the overview, a line when not all is well. */
@@ -50,7 +55,9 @@ function alarm(signal) {
 async function show() {
   visit?.abort();
   const { signal } = (visit = new AbortController());
-  const about = await signIn(signal).catch((error) => void (signal.aborted || signedOut(error)));
+  const about = await signIn(signal).catch((error) => {
+    if (!signal.aborted) (error.status ? signedOut : disconnected)(error, signal);
+  });
   if (!about) return;
   const pages = PAGES.filter((page) => about.has_keys || !page.needsKeys);
   if (!session) {
@@ -69,6 +76,12 @@ async function show() {
 }
 
 addEventListener('hashchange', show);
+// The first click of a double click may put another control under the pointer, or reverse the meaning of the same one.
+addEventListener('click', (event) => {
+  if (event.detail < 2 || !event.target.closest('a, button')) return;
+  event.preventDefault();
+  event.stopPropagation();
+}, { capture: true });
 // A file that is dropped where nothing takes it would replace the page.
 for (const kind of ['dragover', 'drop']) addEventListener(kind, (event) => event.preventDefault());
 show();

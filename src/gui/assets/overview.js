@@ -1,9 +1,9 @@
 // Whether something has to be done, in five seconds.
 
-import { get, poll, soon } from './api.js';
-import { command, el, gauge, rows, say, section, setText, svg } from './dom.js';
+import { getPromptly, poll, soon } from './api.js';
+import { command, current, el, gauge, rows, say, section, sentences, setText, svg } from './dom.js';
 import { eventRows, followEvents } from './events.js';
-import { ago, bytes, quoted, readable, withLocalTimes } from './text.js';
+import { ago, bytes, quoted, readable } from './text.js';
 
 const LATELY = 5;
 // The chart shows the shortest of these that has room for all that is known.
@@ -15,22 +15,13 @@ export function overviewPage(page) {
   if (!page.about.has_keys) return [verdict, space, traffic];
   const [first, volumes] = [firstStep(page.about), volumesSection()];
   poll(page.signal, async (signal) => {
-    const answer = await get('volumes', {}, signal);
+    const answer = await getPromptly('volumes', signal);
     showSpace(answer.space);
     volumes.show(answer.volumes ?? []);
     first.hidden = !answer.volumes?.every((volume) => volume.used_files <= 1);
     return soon(answer);
   }, () => volumes.show([]));
-  return [verdict, first, space, traffic, volumes.element, mirrorsSection(page), latelySection(page)];
-}
-
-function sentences(kind) {
-  const list = el(`ul${kind}`);
-  const show = rows(list, ([at]) => at, () => {
-    const item = el('li');
-    return [item, ([, sentence]) => say(item, withLocalTimes(sentence))];
-  });
-  return [list, (all) => show([...all.filter(Boolean).entries()])];
+  return [verdict, current(first), space, traffic, volumes.element, mirrorsSection(page), latelySection(page)];
 }
 
 function verdictCard({ health, signal }) {
@@ -60,7 +51,7 @@ function firstStep({ mounts: [mount] }) {
 function spaceSection({ health, signal }) {
   const [[bar, fill], used, free, past] = [gauge('Used space'), el('span'), el('span.quiet'), el('p.quiet')];
   const [advice, showAdvice] = sentences('.quiet');
-  const element = hidden(section('Space', el('p.line', used, free), bar, past, advice));
+  const element = current(hidden(section('Space', el('p.line', used, free), bar, past, advice)));
   function show(space) {
     if (!space) return;
     const all = space.used_bytes + space.free_bytes;
@@ -71,7 +62,7 @@ function spaceSection({ health, signal }) {
   }
   health.listen(signal, (status) => {
     show(status.space);
-    say(past, withLocalTimes(status.says?.history));
+    say(past, status.says?.history);
     showAdvice((status.unequal ?? []).map(({ text }) => text));
   });
   return [element, show];
@@ -88,7 +79,7 @@ function trafficSection({ signal }) {
     el('p.line.quiet', span, peak),
   ));
   poll(signal, async (turn) => {
-    const { steps, step_s } = await get('traffic', {}, turn);
+    const { steps, step_s } = await getPromptly('traffic', turn);
     if ((element.hidden = !steps.length)) return;
     const most = Math.max(...steps.flatMap(Object.values));
     const span_s = SPANS_S.find((one) => one >= steps.length * step_s);
@@ -105,12 +96,12 @@ function trafficSection({ signal }) {
 
 function volumesSection() {
   const list = el('ul');
-  const element = hidden(section('Volumes', list));
+  const element = current(hidden(section('Volumes', list)));
   const show = rows(list, (volume) => volume.id, () => {
     const cells = [el('bdi'), el('span'), el('span.quiet'), el('span.quiet')];
     return [el('li.volume', ...cells), (volume) => {
       const quota = volume.quota_bytes === null ? '' : ` of ${bytes(volume.quota_bytes)}`;
-      const width = `${volume.data}+${volume.parity} ${volume.class ?? ''}`;
+      const width = `${volume.stripes} ${volume.class ?? ''}`;
       const name = volume.claim ? `${volume.claim} (${volume.path})` : volume.path;
       const texts = [name, bytes(volume.used_bytes) + quota, width, `history ${volume.history}`];
       cells.forEach((cell, at) => setText(cell, texts[at]));

@@ -1,9 +1,9 @@
 // The checkboxes of a folder's entries, and the bar that downloads, moves or deletes the selected ones.
 // Only entries on the current page can be selected, so an action never affects an entry that the user cannot see.
 
-import { get, post } from './api.js';
+import { get } from './api.js';
 import { button, el, say, setText } from './dom.js';
-import { onEscape, saveArchive } from './entry.js';
+import { longChange, onEscape, saveArchive } from './entry.js';
 import { pickFolder } from './picker.js';
 import { entries } from './text.js';
 
@@ -62,18 +62,15 @@ function actionBar(folder) {
     bar.hidden = !now.length && !failures.firstChild;
   }
 
-  /** Changes the entries one after the other. A failure does not stop the others, and is listed at the end. */
-  async function changeEach(some, doing, done, change) {
-    const failed = [];
+  /** Has the entries moved or deleted. A failure does not stop the others, and is listed at the end. */
+  async function changeEach(some, [name, doing, done], more) {
     isBusy = true;
     question.replaceChildren();
     showFailures();
-    for (const [at, entry] of some.entries()) {
-      folder.note.tell(`${doing} “${entry.name}” (${at + 1} of ${some.length})…`);
-      await change(entry).catch((error) => failed.push(el('li', el('strong', el('bdi', entry.name)), ': ', say(el('span'), error.message))));
-    }
-    await folder.refresh();
+    const answer = await longChange(folder, name, `${doing}…`, { path: folder.path, names: some.map(encodedName), ...more });
     isBusy = false;
+    if (!answer) return showFailures();
+    const failed = answer.failed.map((entry) => el('li', el('strong', el('bdi', entry.name)), ': ', say(el('span'), entry.error)));
     folder.note.tell(failed.length ? `${some.length - failed.length} of ${entries(some.length)} ${done}` : `${entries(some.length)} ${done}`);
     showFailures(failed.length && el(
       'div.panel',
@@ -89,7 +86,7 @@ function actionBar(folder) {
   async function move() {
     const some = selected;
     const to = await pickFolder(folder, some);
-    if (to) await changeEach(some, 'moving', 'moved', ({ path }) => post('move', { path, to }));
+    if (to) await changeEach(some, ['move', 'moving', 'moved'], { to });
   }
 
   async function offerDeletion() {
@@ -106,7 +103,7 @@ function actionBar(folder) {
     const line = ([sentence, [name, ...others]]) =>
       el('li', el('strong', el('bdi', name)), others.length && ` and ${others.length} more`, ': ', say(el('span'), sentence));
     const contents = some.some(({ kind }) => kind === 'dir') ? ' and all contents' : '';
-    const confirm = () => changeEach(some, 'deleting', 'deleted', ({ path }) => post('delete', { path }));
+    const confirm = () => changeEach(some, ['delete', 'deleting', 'deleted']);
     const [yes, no] = [button(`Delete ${entries(some.length)}${contents}`, confirm, '.danger'), button('Cancel', close)];
     panel.replaceChildren(el('div.line', el('ul', { tabIndex: 0 }, ...[...byRetention].map(line)), el('div.buttons', yes, no)));
     no.focus();

@@ -4,6 +4,7 @@ const UNITS = ['bytes', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
 
 export function bytes(count) {
   const unit = Math.min(Math.floor(Math.log2(Math.max(count, 1)) / 10), UNITS.length - 1);
+  if (Math.round(count) === 1) return '1 byte';
   return `${(count / 1024 ** unit).toFixed(unit ? 1 : 0)} ${UNITS[unit]}`;
 }
 
@@ -19,7 +20,7 @@ const PRINTED_TIME = /(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d) (?:UTC|([+-]\d\d:\d\d))
 
 /** Converts the times in a sentence from the command line's format to the browser's format and zone. */
 export const withLocalTimes = (sentence) =>
-  sentence?.replace(PRINTED_TIME, (_, day, clock, offset) => exactTime(Date.parse(`${day}T${clock}${offset ?? 'Z'}`) / 1000));
+  sentence.replace(PRINTED_TIME, (_, day, clock, offset) => exactTime(Date.parse(`${day}T${clock}${offset ?? 'Z'}`) / 1000));
 
 export function ago(seconds) {
   if (seconds < 3) return 'just now';

@@ -165,7 +165,7 @@ impl Job {
     }
 
     /// Reports what [`Self::run`] would do.
-    pub fn dry_run(self) -> Report {
+    pub fn dry_run(&self) -> Report {
         let (mut tally, mut planned) = (Tally::default(), Vec::new());
         match &self.work {
             Work::File(..) => {
@@ -185,7 +185,8 @@ impl Job {
                 }
             }
         }
-        Report { path: self.path, kind: self.kind, made: self.made, tally, planned: Some(planned) }
+        let (path, planned) = (self.path.clone(), Some(planned));
+        Report { path, kind: self.kind, made: self.made, tally, planned }
     }
 
     /// Restores as much as possible. The report lists the rest.

@@ -130,14 +130,14 @@ impl LastState {
     /// Returns true if `snapshot` is the automatic snapshot in which a removed directory was last
     /// seen. It then stands for the last state.
     pub fn is_meant(path: &Path, snapshot: &str, open: Open<'_>) -> Result<bool, Error> {
-        Ok(removal_at(path, snapshot, open)?.is_some())
+        Ok(removal_at(path, Some(snapshot), open)?.is_some())
     }
 
-    /// Returns `None` unless the last state [is meant](Self::is_meant). It has the paths with up to
-    /// `depth` components.
+    /// Returns the paths with up to `depth` components. Returns `None` if the directory was not
+    /// removed, or if a snapshot is given by which the last state is not [meant](Self::is_meant).
     pub fn read(
         path: &Path,
-        (snapshot, depth): (&str, usize),
+        (snapshot, depth): (Option<&str>, usize),
         open: Open<'_>,
     ) -> Result<Option<Self>, Error> {
         let Some(removal) = removal_at(path, snapshot, open)? else { return Ok(None) };
@@ -163,12 +163,18 @@ impl LastState {
     }
 }
 
-fn removal_at(path: &Path, snapshot: &str, open: Open<'_>) -> Result<Option<Removal>, Error> {
+fn removal_at(
+    path: &Path,
+    snapshot: Option<&str>,
+    open: Open<'_>,
+) -> Result<Option<Removal>, Error> {
     if if_shown(open(path))?.is_some() {
         return Ok(None);
     }
     let is_last = |it: &Removal| {
-        it.snapshots.last().is_some_and(|last| last.name == snapshot && last.is_automatic())
+        let last = it.snapshots.last();
+        snapshot
+            .is_none_or(|name| last.is_some_and(|last| last.name == name && last.is_automatic()))
     };
     match Removal::of(&sightings(path, open)?).filter(is_last) {
         Some(removal) if !removal.is_move()? => Ok(Some(removal)),

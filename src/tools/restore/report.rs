@@ -98,6 +98,7 @@ impl Report {
     }
 }
 
+/// The alternate form names no option of the command.
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Tally { files, removed, changed, moved, kept, without_owner, failures } = &self.tally;
@@ -147,8 +148,9 @@ impl fmt::Display for Report {
         if *changed > 0 {
             write!(
                 f,
-                "; kept {} changed since, which --rollback would restore",
-                count(*changed, "file")
+                "; kept {} changed since, which {} would restore",
+                count(*changed, "file"),
+                if f.alternate() { "a rollback" } else { "--rollback" }
             )?;
         }
         if !without_owner.is_empty() {
@@ -166,15 +168,16 @@ impl fmt::Display for Report {
 pub(super) fn explained(error: &io::Error) -> String {
     let advice = match Errno::from_io_error(error) {
         Some(Errno::ACCESS | Errno::PERM) => "ask its owner or root to restore it",
-        Some(Errno::DQUOT) => "delete other files or raise the quota, then run the command again",
-        Some(Errno::NOSPC) => "see `okapifs status`, free some space and run the command again",
+        Some(Errno::DQUOT) => "delete other files or raise the quota, then try again",
+        Some(Errno::NOSPC) => "see `okapifs status`, free some space and try again",
         Some(Errno::XDEV) => "another filesystem is mounted there; unmount it first",
         Some(Errno::ROFS) => "use a mount that is not read-only",
         Some(Errno::EXIST) => "move it away; for the name .snapshot, mount with snapdir=off",
         Some(Errno::NAMETOOLONG) => "restore it from a directory further down",
-        _ => "run the command again, and see `okapifs status` if it still fails",
+        _ => "try again, and see `okapifs status` if it still fails",
     };
-    format!("{error}; {advice}")
+    let text = error.to_string();
+    format!("{}; {advice}", text.split_once(" (os error").map_or(&*text, |(words, _)| words))
 }
 
 /// Formats a path with its control characters escaped, so that a name cannot forge a line.
