@@ -19,7 +19,7 @@ use super::faults::{Fault, FlushFault, Kind, LEADER, MARKED};
 use super::lasting::Lasting;
 use super::mount_setup::MountSetup;
 use super::past::Past;
-use super::programs::Spec;
+use super::programs::{Spec, Work};
 use super::space::SmallDisks;
 use super::stops::Stops;
 use okapifs_protocol::types::Levels;
@@ -239,6 +239,15 @@ impl Plan {
         };
         let calm = Self::calm(seed, random, shape);
         Self { small_disks: Some(SmallDisks::new(random, shape)), ..calm }
+    }
+
+    /// Several files are mapped on all mounts, whose caches have room for few extents.
+    pub(super) fn with_crowded_mappings(seed: u64) -> Self {
+        let (volume, threads, pause_ms, moves_one_in) = (None, 3, 300, 1);
+        let program =
+            |seed| Spec { seed, work: Work::Mapping, volume, threads, pause_ms, moves_one_in };
+        let calm = Self::calm(seed, &SeededRandom::new(seed), Shape { mounts: 4, ..Shape::SMALL });
+        Self { has_small_sizes: true, programs: (0..3).map(program).collect(), ..calm }
     }
 
     /// Returns a plan without programs or faults.

@@ -79,6 +79,12 @@ fn random_plans_keep_every_promise() {
     );
 }
 
+#[test]
+fn mapped_pages_are_merged_although_extent_maps_are_evicted() {
+    let Outcome { output, broken } = run(&Plan::with_crowded_mappings(1));
+    assert_eq!(broken, None, "{output}");
+}
+
 /// Removes the names that a run has reached. Prints the last few that remain, so that a search that
 /// is interrupted has still reported its coverage.
 fn note_reached(unreached: &mut BTreeSet<&str>, outcome: &Outcome) {

@@ -122,10 +122,9 @@ impl FileMap {
         self.know(range.clone());
     }
 
-    /// Drops all extents and marks every range as unknown.
-    pub(crate) fn forget(&mut self) {
-        self.extents.clear();
-        self.known.clear();
+    /// Marks every range as unknown, and returns the map as it was.
+    pub(crate) fn forget(&mut self) -> Self {
+        std::mem::replace(self, Self { dv: self.dv, ..Self::default() })
     }
 
     /// Adds the committed extents beneath the layers that were added earlier.

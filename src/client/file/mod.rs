@@ -456,6 +456,15 @@ impl FileState {
         self.map.at_version(dv);
     }
 
+    /// Empties the map, although the file has not changed. Mapped pages may still need it for their
+    /// base, if another mount changes the file before the map is fetched again.
+    pub(crate) fn evict_map(&mut self) {
+        let map = self.map.forget();
+        if let Some(pages) = &mut self.pages {
+            pages.history.keep_map(map);
+        }
+    }
+
     /// Forgets the map and the attributes, including their version.
     pub(crate) fn forget(&mut self) {
         let map = std::mem::take(&mut self.map);

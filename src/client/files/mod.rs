@@ -384,16 +384,17 @@ impl Files {
     }
 
     /// Empties the largest maps until a quarter of the limit is free. Their ranges become unknown,
-    /// so a read fetches them again.
+    /// so a read fetches them again. The files that programs may have mapped come last.
     fn trim_maps(&self) {
         self.extents_loaded.store(0, Ordering::Relaxed);
         let counted = |file: Arc<File>| (file.state().map.extent_count(), Arc::clone(&file));
         let mut maps = Vec::from_iter(self.all().into_iter().map(counted));
         let mut total: usize = maps.iter().map(|(count, _)| count).sum();
-        maps.sort_unstable_by_key(|(count, file)| (*count, file.ino));
+        maps.retain(|(count, _)| *count > 0);
+        maps.sort_by_cached_key(|(count, file)| (file.state().pages.is_none(), *count, file.ino));
         while let Some((count, file)) = maps.pop_if(|_| total > self.extents_max / 4 * 3) {
             sometimes!("an extent map is evicted");
-            file.change().map.forget();
+            file.change().evict_map();
             total -= count;
         }
     }

@@ -495,7 +495,7 @@ impl Fs {
         let reply = unpack!(Reply::Inode, self.session.mutate(session, op).await);
         let mut state = file.change();
         // A long cut can fail after its first steps.
-        let attr = reply.inspect_err(|_| state.map.forget())?;
+        let attr = reply.inspect_err(|_| state.evict_map())?;
         if let Some(replay) = state.grant.replay_mut() {
             // The monitors applied this before the session ended, so the new version is our own.
             replay.committed(attr.dv);

@@ -107,7 +107,7 @@ impl Reader {
             match fetched {
                 Ok(parts) => {
                     if self.blocks.fetcher.have_moved(&stripes) {
-                        file.change().map.forget();
+                        file.change().evict_map();
                     }
                     return Ok(parts);
                 }
@@ -123,7 +123,7 @@ impl Reader {
                         );
                         return Err(Errno::Io);
                     }
-                    file.change().map.forget();
+                    file.change().evict_map();
                     // Usually the data has moved and a new map is enough, so the first retry is
                     // immediate.
                     if !std::mem::take(&mut is_first) {
@@ -174,7 +174,7 @@ impl Reader {
             if !self.blocks.fetcher.have_moved(stripes) {
                 continue;
             }
-            file.change().map.forget();
+            file.change().evict_map();
             // The read finds an error by itself, with its next attempt.
             let Ok(view) = Box::pin(self.view(file, range.clone())).await else { return };
             let now = stripes_of(&view.segments);
