@@ -217,8 +217,18 @@ fn nested_volumes(path: &Path, cluster: Option<&str>) -> anyhow::Result<Vec<Path
     let all = admin::run(&find::cluster_of(path, cluster)?, Admin::volumes)?;
     let Some(own) = all.iter().find(|it| it.id == id) else { return Ok(Vec::new()) };
     let others = all.iter().rev().filter(|it| it.id != id);
-    let below = others.filter_map(|it| Path::new(&it.path).strip_prefix(&own.path).ok());
-    Ok(below.map(|below| path.join(below)).collect())
+    let below =
+        others.filter_map(|it| Some((it, Path::new(&it.path).strip_prefix(&own.path).ok()?)));
+    let checked = |(volume, below): (&VolumeStatus, &Path)| {
+        ensure!(
+            find::directory_of(&path.join(below))
+                .is_ok_and(|found| VolumeId::of(found) == volume.id),
+            "nothing was changed, because the volume {} cannot be opened by that path: change the volumes one by one",
+            volume.path
+        );
+        Ok(path.join(below))
+    };
+    below.map(checked).collect()
 }
 
 /// Estimates the space that is left after the volume's data is rewritten, if it has to be.

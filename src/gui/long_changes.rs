@@ -25,8 +25,8 @@ pub(super) struct LongChanges(Mutex<BTreeMap<PathBuf, Stage>>);
 enum Stage {
     /// With the latest sentence about its progress, if there is one.
     Running(Option<String>),
-    /// It has failed after its page was closed. The next listing reports that once.
-    Failed(String),
+    /// It has ended after its page was closed. The next listing reports this once.
+    Ended { sentence: String, has_failed: bool },
 }
 
 impl LongChanges {
@@ -36,7 +36,9 @@ impl LongChanges {
         let mut all = self.0.lock();
         let told = all.iter().filter(|(path, _)| is_near(path)).map(|(path, stage)| match stage {
             Stage::Running(sentence) => json!({ "path": encode(path), "sentence": sentence }),
-            Stage::Failed(why) => json!({ "path": encode(path), "trouble": why }),
+            Stage::Ended { sentence, has_failed } => {
+                json!({ "path": encode(path), "outcome": sentence, "has_failed": has_failed })
+            }
         });
         let told = told.collect();
         all.retain(|path, stage| !is_near(path) || matches!(stage, Stage::Running(_)));
@@ -52,6 +54,24 @@ impl LongChanges {
         all.insert(path.to_owned(), Stage::Running(None));
         Ok(())
     }
+}
+
+/// Returns the stage after a change, unless the listing itself shows all that there is to say.
+fn ended(done: &Result<Value, Failure>) -> Option<Stage> {
+    let answer = match done {
+        Ok(answer) if answer["plan"].is_string() => return None,
+        Ok(answer) => answer,
+        Err(failure) => {
+            return Some(Stage::Ended { sentence: failure.to_string(), has_failed: true });
+        }
+    };
+    let failed = answer["failed"].as_array().into_iter().flatten();
+    let failed = Vec::from_iter(failed.filter_map(|entry| entry["error"].as_str()));
+    let sentence = match failed[..] {
+        [] => answer["sentence"].as_str()?.to_owned(),
+        _ => failed.join(". "),
+    };
+    Some(Stage::Ended { sentence, has_failed: !failed.is_empty() })
 }
 
 /// Reports the progress of the change of one path.
@@ -75,12 +95,8 @@ pub(super) async fn run(
         changes.begin(&target.path)?;
         let set = |stage| drop(changes.0.lock().insert(target.path.clone(), stage));
         let done = work(target, &|step| set(Stage::Running(Some(step.to_string()))));
-        let trouble = match &done {
-            Ok(answer) => answer["failed"][0]["error"].as_str().map(str::to_owned),
-            Err(failure) => Some(failure.to_string()),
-        };
-        match trouble.filter(|_| !target.is_awaited()) {
-            Some(why) => set(Stage::Failed(why)),
+        match ended(&done).filter(|_| !target.is_awaited()) {
+            Some(stage) => set(stage),
             None => drop(changes.0.lock().remove(&target.path)),
         }
         done.map(Json)

@@ -218,7 +218,11 @@ async fn status(admin: &Admin) -> anyhow::Result<Value> {
     told["unequal"] = json!(Unequal::all(admin, status).await?);
     let names = status.servers.iter().map(|server| server.name.as_str());
     let may_stop = Vec::from_iter(names.filter(|name| duties::may_stop(&fleet.reason_keys, name)));
+    let volumes = admin.placement().await?.volumes;
+    let policies =
+        volumes.iter().map(|it| json!([it.width.to_string(), it.min_copies, it.class.name()]));
     told["says"] = json!({
+        "policies": Value::from_iter(policies),
         "may_stop": may_stop,
         "problems": fleet.reason_keys,
         "spare": fleet.spare(admin, outlook.as_ref()).await,

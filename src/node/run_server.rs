@@ -134,10 +134,22 @@ pub fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
     })
 }
 
+/// Returns the path of the file that tells a node's agent that a server was removed.
+pub(super) fn removal_mark(node: &NodeDir, server: &std::ffi::OsStr) -> std::path::PathBuf {
+    node.run().join(server).with_added_extension("removed")
+}
+
 /// Records a removal from the cluster in server.toml, so that the server is not started again.
 pub(super) fn note_end(dir: &Path, ended: Result<(), RunError>) -> anyhow::Result<()> {
     if let Err(RunError::Join(JoinError::Removed)) = &ended {
         let record = |dir: &Path| ServerFile::update(dir, |file| file.removed = true);
+        // The disk may be dead, so the agent also finds a mark among the node's run files.
+        if let (Some(node), Some(name)) = (dir.parent(), dir.file_name())
+            && let Err(error) = NodeDir::new(node)
+                .and_then(|node| Ok(std::fs::write(removal_mark(&node, name), "")?))
+        {
+            log::debug!("the removal is not marked for an agent: {error:#}");
+        }
         member_disk::visit(dir, record).with_context(|| {
             format!(
                 "this server was removed from the cluster, but cannot record that: remove {}",

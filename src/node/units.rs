@@ -51,7 +51,10 @@ impl Node for Units {
         let home = self.0.of(&unit.name);
         let is_removed = match unit.role {
             Role::Monitor => self.0.load::<MonitorFile>(&unit.name).is_ok_and(|file| file.removed),
-            Role::Server => self.0.load::<ServerFile>(&unit.name).is_ok_and(|file| file.removed),
+            Role::Server => {
+                super::run_server::removal_mark(&self.0, unit.name.as_ref()).exists()
+                    || self.0.load::<ServerFile>(&unit.name).is_ok_and(|file| file.removed)
+            }
             Role::Mount | Role::Janitor | Role::Gui => false,
         };
         is_removed.then(|| {

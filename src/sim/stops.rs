@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::checker::Checker;
 use super::checks::eventually;
@@ -27,7 +27,7 @@ use okapifs_tools::admin::losses::Verdict;
 const FILE_BYTES: [usize; 3] = [3000, 70_000, 1 << 20];
 /// docs/reference/guarantees.md promises "about 3 s" for each of a leader and a server.
 const BOUND: Duration = Duration::from_secs(8);
-/// The time in which the cluster notices a weakness, or that a machine is back.
+/// The time in which the cluster notices a weakness, or that a machine is gone or back.
 const NOTICE: Duration = Duration::from_secs(20);
 
 /// Machines are named by their numbers. Each has a server, and the first ones have a monitor.
@@ -44,6 +44,8 @@ enum Weakness {
     TightMonitor(u16),
     /// Neither machine can connect to the other.
     BlockedPorts(u16, u16),
+    /// The machines without a monitor can connect only to the first monitor.
+    BlockedFollowers,
 }
 
 /// The operator asks for the maintenance of some machines, one after the other, and then whether
@@ -63,9 +65,16 @@ impl Stops {
 
     pub(super) fn new(random: &SeededRandom, shape: Shape) -> Self {
         let number = |count: u16| 1 + random.below(count.into()) as u16;
-        let (one, step) = (number(shape.monitors), number(shape.monitors - 1));
-        let blocked = Weakness::BlockedPorts(one, (one - 1 + step) % shape.monitors + 1);
-        let weaknesses = [Weakness::None, Weakness::Off(one), Weakness::TightMonitor(one), blocked];
+        let one = number(shape.monitors);
+        // The first monitor leads at first, and notices by itself whom it cannot reach.
+        let blocked = Weakness::BlockedPorts(pick(random, &[1, 2, 2, 2]), 3);
+        let weaknesses = [
+            Weakness::None,
+            Weakness::Off(one),
+            Weakness::TightMonitor(one),
+            blocked,
+            Weakness::BlockedFollowers,
+        ];
         let machine = |_| number(pick(random, &[shape.monitors, shape.servers]));
         let some = || Vec::from_iter((0..random.below(3)).map(machine));
         let questions = (0..5).map(|_| Question { maintenance: some(), others: some() }).collect();
@@ -89,6 +98,14 @@ impl Stops {
             Weakness::Off(machine) => power_cut(cluster, &[machine]).during(cluster, operate).await,
             Weakness::TightMonitor(machine) => {
                 while_tight(cluster, &format!("monitor-{machine}"), operate).await;
+            }
+            Weakness::BlockedFollowers => {
+                let Shape { monitors, servers, .. } = cluster.shape;
+                let machines = (2..=monitors).map(server).collect();
+                // A fault without peers would block all others. A machine never blocks itself.
+                let peers = (monitors + 1..=servers).chain([2]).map(server).collect();
+                let blocked = Fault { kind: Kind::Link(Flaw::BlockedPort), machines, peers };
+                blocked.during(cluster, operate).await;
             }
             Weakness::BlockedPorts(one, other) => {
                 let blocked = |to: u16, from: u16| {
@@ -119,10 +136,18 @@ impl Question {
         }
         if !stopped.is_empty() {
             let fault = power_cut(cluster, &stopped);
-            let outcome = fault.during(cluster, Box::pin(timeout(BOUND, work(cluster)))).await;
-            if outcome != Ok(Ok(())) {
-                Checker::Latency.fail(format_args!("{fault} was allowed, but gives {outcome:?}"));
-            }
+            let keep_working = async {
+                let end = Instant::now() + NOTICE;
+                while Instant::now() < end {
+                    let outcome = timeout(BOUND, work(cluster)).await;
+                    if outcome != Ok(Ok(())) {
+                        Checker::Latency
+                            .fail(format_args!("{fault} was allowed, but gives {outcome:?}"));
+                    }
+                    sleep(NOTICE / 4).await;
+                }
+            };
+            fault.during(cluster, Box::pin(keep_working)).await;
         }
         let names = Vec::from_iter(self.maintenance.iter().copied().map(server));
         let end = async || duties::end(admin, &names, ServerDuty::Maintenance).await.map(drop);

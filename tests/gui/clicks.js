@@ -41,6 +41,13 @@ await browse(0, async (page) => {
   await press(page, 'Replace all');
   await until('both are replaced', () => read('scratch/b') + read('scratch/c') === 'newernewer');
 
+  await page.getByLabel('Select a', { exact: true }).click();
+  await press(page.getByRole('group', { name: 'Selection' }), 'Delete');
+  await sees(page, 'Delete 1 entry');
+  fs.rmSync(`${MNT}/scratch/a`);
+  fs.mkdirSync(`${MNT}/scratch/a`);
+  await lacks(page, 'Delete 1 entry');
+
   await open('&gone');
   const [download] = await Promise.all([page.waitForEvent('download'), follow(row(page, 'gone'), 'Download')]);
   assert.equal(run('tar', ['-tf', await download.path()]).split('\n').length, 1 + 40);
@@ -85,6 +92,7 @@ await browse(0, async (page) => {
   await row(page, '0').waitFor();
   assert.equal(await page.getByRole('button', { name: 'Restore' }).count(), 0);
   await lacks(page, 'is being changed');
+  await sees(page, '31 files restored, 0 removed');
   assert.deepEqual([read('work/0'), read('work/late')], ['new', 'late']);
 });
 server.kill('SIGINT');

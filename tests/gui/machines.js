@@ -31,12 +31,16 @@ await browse(0, async (page) => {
 
   await press(host3, 'May I switch it off?');
   await sees(host3, 'Yes: everything can be read and written without host3');
+  okapifs('volume', 'create', `${MNT}/copies`, '--data', '1');
+  await lacks(host3, 'Yes: everything');
+  await press(host3, 'May I switch it off?');
+  await sees(host3, 'Yes: everything');
   await press(host2, 'Maintenance');
   await sees(host2, 'may be stopped');
   await lacks(host3, 'Yes: everything');
   await host2.locator('.reasons .command', { hasText: 'okapifs server maintenance server-host2 --end' }).waitFor();
   await press(host3, 'Maintenance');
-  await sees(host3, /^Host3 must not be stopped|^host3 must not be stopped/);
+  await sees(host3, 'host3 must not be stopped');
 
   run('xfs_io', ['-x', '-c', 'shutdown', process.env.DISK]);
   await sees(host3, /The disk of server server-host3 on machine host3 .* has failed/);

@@ -192,7 +192,10 @@ fn a_running_cluster_is_not_harmed() {
     refused(&quota, "a different cluster than");
 
     let drained = text(&cluster.okapifs(&["server", "drain", "server-1"]));
-    assert!(drained.contains("until one is added"), "nobody else can have its data: {drained}");
+    assert!(
+        drained.contains("too few for its stripes"),
+        "nobody else can have its data: {drained}"
+    );
     cluster.have_done(&["server", "drain", "server-1", "--undo"]);
 
     // The leader plans again within a moment.

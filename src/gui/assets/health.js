@@ -1,6 +1,6 @@
 // How the cluster is: asked once for all pages, and shown in the title and the icon of the tab.
 
-import { getPromptly, poll, soon } from './api.js';
+import { POLL_MS, getPromptly, poll, soon } from './api.js';
 
 const HEADLINES = { ok: 'All is well', warn: 'Something needs attention', error: 'Something is wrong' };
 // An election takes less.
@@ -35,7 +35,8 @@ export function watchHealth(ended, signedOut) {
     const status = await getPromptly('status', signal);
     heardAt = Date.now();
     tell(status, judge(status));
-    return soon(status);
+    // The answer comes from a cache, so a slow one is no reason to ask less often.
+    return soon(status) ?? (document.hidden ? HIDDEN_MS : POLL_MS);
   }
   function fail(error) {
     tell({}, { level: 'error', headline: 'No connection', reasons: [error.message] });
@@ -46,7 +47,7 @@ export function watchHealth(ended, signedOut) {
     /** A value that changes whenever an answer about stopping or draining a server may change. */
     situation() {
       const [{ servers = [], monitors = [], says }, { headline }] = latest;
-      return String([headline, says?.problems, [...servers, ...monitors].map(({ state, duty }) => [state, duty])]);
+      return String([headline, says?.problems, says?.policies, [...servers, ...monitors].map(({ state, duty }) => [state, duty])]);
     },
     listen(signal, listener) {
       listeners.add(listener);

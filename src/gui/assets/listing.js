@@ -109,9 +109,9 @@ export function listing(view, folder) {
     }
     // This page reports its own changes elsewhere. The others began before a reload, or in another tab.
     const changes = answer.changes.filter(({ path }) => !folder.ownChanges.has(path));
-    const running = changes.filter(({ trouble }) => !trouble);
+    const running = changes.filter(({ outcome }) => !outcome);
     showChanges(running.map(({ path, sentence }) => `${readable(path)} is being changed${sentence ? `: ${sentence}` : ''}`));
-    for (const { trouble } of changes) if (trouble) folder.note.tell(trouble, true);
+    for (const { outcome, has_failed } of changes) if (outcome) folder.note.tell(outcome, has_failed);
     show(answer.entries.map((entry) => ({ ...entry, isChanging: running.some(({ path }) => `${entry.path}/`.startsWith(`${path}/`)) })));
     if (!folder.isPast && answer.entries.some(({ kind }) => kind === 'dir')) sizes.measureIfDue();
     state.tell(total ? '' : whyEmpty(view, filter.value));

@@ -54,7 +54,8 @@ function actionBar(folder) {
 
   function show(now) {
     // A question applies only to the entries that it was asked about.
-    if (String(now.map(encodedName).sort()) !== String(selected.map(encodedName).sort())) question.replaceChildren();
+    const described = (some) => String(some.map((entry) => `${entry.kind}/${encodedName(entry)}`).sort());
+    if (described(now) !== described(selected)) question.replaceChildren();
     selected = now;
     setText(count, `${entries(now.length)} selected`);
     for (const change of changes) change.disabled = isBusy;

@@ -2,9 +2,11 @@
 
 use super::fail::Fail;
 use super::keys;
+use super::level::level;
 use super::records::{Entry, Inode};
 use super::txn::{Txn, get};
 use crate::store::{Read, StoreError};
+use okapifs_protocol::types::level::LIMITS_LEVEL;
 use okapifs_protocol::types::{Errno, FileKind, Ino, OpSeq, Timestamp, limits};
 use okapifs_protocol::wire::mutations::is_too_long;
 
@@ -90,14 +92,19 @@ pub(super) fn touch(inode: &mut Inode, at: At) {
     inode.birth = at.op;
 }
 
+/// Returns the most steps of a walk towards the root. The limit ends the walk in a damaged tree.
+pub(super) fn depth_max(read: &dyn Read) -> Result<usize, StoreError> {
+    Ok(if level(read)? >= LIMITS_LEVEL { 1 << 20 } else { limits::COMMAND_RECORDS_MAX })
+}
+
 /// Returns an inode's path from the root, using its first name if it has several. Returns `None` if
 /// it has no name.
 pub fn path(read: &dyn Read, ino: Ino) -> Result<Option<Vec<u8>>, StoreError> {
     let mut names: Vec<Vec<u8>> = Vec::new();
-    let mut at = ino;
+    let (mut at, depth_max) = (ino, depth_max(read)?);
     while at != Ino::ROOT {
         match get(read, &keys::inode(at))? {
-            Some(inode) if inode.nlink > 0 && names.len() < limits::COMMAND_RECORDS_MAX => {
+            Some(inode) if inode.nlink > 0 && names.len() < depth_max => {
                 names.push(inode.name);
                 at = inode.parent;
             }

@@ -5,15 +5,13 @@
 //! so the result still holds when the move is made.
 
 use super::fail::Fail;
-use super::inodes::{At, change_directory, directory, entry, named};
+use super::inodes::{At, change_directory, depth_max, directory, entry, named};
 use super::keys;
-use super::level::level;
 use super::records::Entry;
 use super::tree::{Pinners, check_empty, create, enter, leave, remove, rename_link};
 use super::txn::{Txn, exists};
 use crate::store::Read;
-use okapifs_protocol::types::level::LIMITS_LEVEL;
-use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, VolumeId, limits};
+use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, VolumeId};
 use okapifs_protocol::wire::mutations::{Rename, RenameMode, Reply, check_name};
 
 /// Renames an entry. If that removes an inode's last name, the sessions in `pinners` pin it until
@@ -82,14 +80,10 @@ fn check_acyclic(txn: &Txn<'_>, moved: &Entry, rename: &Rename) -> Result<(), Fa
     Ok(())
 }
 
-/// A directory cannot be moved below this depth. The limit ends the walk in a damaged tree.
-const DEPTH_MAX: usize = 1 << 20;
-
 /// Fails if `directory` is `ancestor` or is below it.
 fn check_not_below(read: &dyn Read, directory: Ino, ancestor: Ino) -> Result<(), Fail> {
     let mut at = directory;
-    let steps = if level(read)? >= LIMITS_LEVEL { DEPTH_MAX } else { limits::COMMAND_RECORDS_MAX };
-    for _ in 0..steps {
+    for _ in 0..depth_max(read)? {
         if at == ancestor {
             return Err(Errno::Invalid.into());
         }

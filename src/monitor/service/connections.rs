@@ -67,6 +67,15 @@ impl Connections {
         self.state.lock().callers.get(&id).map(Arc::clone)
     }
 
+    /// Returns the names of the connected storage servers.
+    pub(crate) fn servers(&self) -> Vec<String> {
+        let state = self.state.lock();
+        let servers = state.callers.values().filter(|it| it.identity.role == Role::Server);
+        let mut names = Vec::from_iter(servers.map(|it| it.identity.name.clone()));
+        names.sort_unstable();
+        names
+    }
+
     /// Announces the leader to all callers, if the term is newer or the address has changed.
     pub(crate) fn announce(&self, leader: Leader) {
         let mut state = self.state.lock();

@@ -117,6 +117,9 @@ impl Service for Dispatcher {
                 ) if self.peers.links.gone(&caller.identity.name).is_none() => {
                     return Arc::clone(others).call(caller, header, payload).await;
                 }
+                (Ok(Request::ConnectedServers), Some(others)) => {
+                    Response::ConnectedServers(others.connections.servers())
+                }
                 (Ok(request), _) => self.peers.answer(&caller.identity.name, request).await,
                 (Err(error), _) => Response::Unable(error.to_string()),
             };

@@ -152,13 +152,13 @@ impl Monitor {
 /// background tasks fail. Returns the reason.
 pub(crate) async fn follow_elections(monitor: Arc<Monitor>) -> String {
     let mut status = monitor.consensus.status();
-    let (mut tasks, mut leaderless_since) = (JoinSet::new(), None);
+    let (mut tasks, mut leaderless_since, mut has_known_leader) = (JoinSet::new(), None, false);
     loop {
         let now = status.borrow_and_update().clone();
         if now.leader.is_none() {
             leaderless_since.get_or_insert(monitor.clock.monotonic());
         } else if !now.is_leader() {
-            leaderless_since = None;
+            (leaderless_since, has_known_leader) = (None, true);
         }
         let term = monitor.leadership.borrow().as_ref().map(|leadership| leadership.term);
         if term.is_some() && !(now.is_leader() && term == Some(now.term)) {
@@ -168,20 +168,21 @@ pub(crate) async fn follow_elections(monitor: Arc<Monitor>) -> String {
         monitor.announce_leader(&now);
         let begins = now.is_leader() && monitor.leadership.borrow().is_none();
         let changed = tokio::select! {
-            leadership = monitor.begin_leadership(now.term), if begins => {
-                log::info!("this monitor leads, in term {}", now.term);
-                metrics::LEADS.store(true, Ordering::Relaxed);
-                let leaderless = leaderless_since.take().map(|it| monitor.clock.monotonic().saturating_sub(it));
-                leadership.note_election(leaderless.unwrap_or_default());
-                tasks.spawn(background::run(Arc::clone(&leadership)));
-                monitor.leadership.send_replace(Some(leadership));
-                continue;
-            }
-            changed = status.changed() => changed,
-            Some(ended) = tasks.join_next() => {
-                return format!("its background tasks ended: {ended:?}");
-            }
-        };
+                   leadership = monitor.begin_leadership(now.term), if begins => {
+                       log::info!("this monitor leads, in term {}", now.term);
+                       metrics::LEADS.store(true, Ordering::Relaxed);
+                       let leaderless = leaderless_since.take().map(|it| monitor.clock.monotonic().saturating_sub(it));
+                       leadership.note_election(has_known_leader.then_some(leaderless.unwrap_or_default()));
+        has_known_leader = true;
+                       tasks.spawn(background::run(Arc::clone(&leadership)));
+                       monitor.leadership.send_replace(Some(leadership));
+                       continue;
+                   }
+                   changed = status.changed() => changed,
+                   Some(ended) = tasks.join_next() => {
+                       return format!("its background tasks ended: {ended:?}");
+                   }
+               };
         if changed.is_err() {
             return "Raft is gone".to_owned();
         }

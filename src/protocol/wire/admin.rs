@@ -263,12 +263,27 @@ pub enum Response {
 /// in maintenance. A server stands for the monitors of its machine too.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Stoppage {
-    /// Its unreadable stripes do not include those in `volumes_without_parity`.
+    /// Without the unreadable stripes and the waiting writes of `volumes_without_parity`.
     pub losses: Losses,
-    /// Paths of the volumes that would be partly unreadable, and have accepted that risk.
+    /// Paths of the volumes that would be partly unavailable, and have accepted that risk.
     pub volumes_without_parity: Vec<String>,
     /// The monitors that would stop, if the others could not go on without them.
     pub needed_monitors: Vec<String>,
+    /// Other servers that count as stopped, because they reach none of the remaining monitors.
+    pub cut_off_servers: Vec<String>,
+}
+
+impl Stoppage {
+    /// Returns the end of an objection, which names the servers that are cut off.
+    pub fn explain_cut_off(&self) -> String {
+        match &self.cut_off_servers[..] {
+            [] => String::new(),
+            names => format!(
+                "{NEXT_REASON}{} would be down too, for lack of a connection to the other monitors: check the firewalls",
+                listed(names)
+            ),
+        }
+    }
 }
 
 /// The further failures that the cluster can tolerate, if members that are down or may stop at any

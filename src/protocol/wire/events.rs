@@ -59,6 +59,7 @@ pub enum EventKind {
     /// An administrator has begun or ended a server's maintenance or drain.
     ServerDuty,
     ServerRemoved,
+    MonitorRemoved,
 }
 
 /// An entry in the event log.

@@ -72,6 +72,8 @@ pub enum Request {
     PingServer { server: String, address: String },
     /// Ping the monitor with this name. Answered by [`Response::Pinged`].
     PingMonitor { monitor: String, address: String },
+    /// Answered by [`Response::ConnectedServers`].
+    ConnectedServers,
 }
 
 /// Identifies the original caller of a forwarded request.
@@ -133,6 +135,8 @@ pub enum Response {
     Parts(Vec<Part>),
     Recovery(Box<recovery::Response>),
     Pinged(Echo),
+    /// The names of the storage servers that have a connection to this monitor.
+    ConnectedServers(Vec<String>),
 }
 
 /// The result of a monitor's ping.

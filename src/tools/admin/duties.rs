@@ -8,9 +8,10 @@ use super::Admin;
 use super::fleet::Fleet;
 use super::forecast::{Forecast, Work};
 use super::losses::without_parity;
-use okapifs_protocol::types::{Health, ServerChanges, ServerDuty, ServerState, Width};
+use super::volumes::too_wide_without;
+use okapifs_protocol::types::{Health, ServerChanges, ServerDuty, ServerState};
 use okapifs_protocol::wire::admin::{
-    Request, SERVER_MAINTENANCE, ServerStatus, Status, Stoppage, reason_key, without_majority,
+    Request, SERVER_MAINTENANCE, ServerStatus, Stoppage, listed, reason_key, without_majority,
 };
 
 #[derive(Default)]
@@ -40,14 +41,18 @@ pub async fn assign(
     let servers = || status.servers.iter().filter(|it| names.contains(&it.name));
     let draining =
         |name: &str| servers().find(|it| it.name == name && it.duty == ServerDuty::Drain);
-    let has_both_duties = |name: &str| {
-        may_stop(&reason_keys, name) && draining(name).is_some_and(|it| it.state == ServerState::Up)
-    };
+    let has_both_duties = |name: &str| may_stop(&reason_keys, name) && draining(name).is_some();
     // Repeating the drain would end the maintenance, and so would undoing a repeated maintenance.
     let mut sent = names.to_vec();
     sent.retain(|name| duty == ServerDuty::Serve || !has_both_duties(name));
     set_all(admin, &sent, changes).await?;
     let sentence = |name: &String| match duty {
+        ServerDuty::Maintenance if !stoppage.needed_monitors.is_empty() => {
+            format!("{name} is in maintenance; afterwards: okapifs server maintenance {name} --end")
+        }
+        ServerDuty::Drain if may_stop(&reason_keys, name) => format!(
+            "{name} is being drained, and stays in maintenance; to end that: okapifs server maintenance {name} --end"
+        ),
         ServerDuty::Maintenance if draining(name).is_some() => format!(
             "{name} may be stopped, and is still being drained; afterwards: okapifs server maintenance {name} --end"
         ),
@@ -60,7 +65,9 @@ pub async fn assign(
         }
     };
     if duty == ServerDuty::Drain {
-        warnings.extend(why_draining_waits(&admin.status().await?, names));
+        warnings.extend(too_wide_without(admin, names).await?.map(|remedy| format!(
+            "some data stays on {}, because the other machines are too few for its stripes: {remedy}", listed(names)
+        )));
     }
     if duty == ServerDuty::Maintenance {
         let Stoppage { needed_monitors: needed, volumes_without_parity, .. } = &stoppage;
@@ -134,9 +141,14 @@ async fn refuse_if_needed(
     }
     let fleet = Fleet::of(admin).await?;
     let level = fleet.status.level;
-    let (now, without) = (admin.stoppage(level, &[]).await?, admin.stoppage(level, names).await?);
+    // Unlike maintenance, other changes last, and stop no machine.
+    let ask = async |names: &[String]| match changes.duty {
+        Some(ServerDuty::Maintenance) => admin.stoppage(level, names).await,
+        _ => Ok(Stoppage { losses: admin.losses(names).await?, ..Stoppage::default() }),
+    };
+    let (now, without) = (ask(&[]).await?, ask(names).await?);
     match without.losses.objection_to(fleet.label(name), changes, &now.losses) {
-        Some(why) => bail!("{why}"),
+        Some(why) => bail!("{why}{}", without.explain_cut_off()),
         None => Ok(without),
     }
 }
@@ -161,25 +173,4 @@ async fn set_all(admin: &Admin, names: &[String], changes: ServerChanges) -> any
         return Err(refusal);
     }
     Ok(())
-}
-
-/// Returns a warning if the drain cannot finish, because fewer failure domains would remain than a
-/// stripe has shards.
-fn why_draining_waits(status: &Status, names: &[String]) -> Option<String> {
-    let serves = |server: &&ServerStatus| {
-        let takes_data = server.duty == ServerDuty::Serve && server.state == ServerState::Up;
-        takes_data && server.storage_class().is_main() && !names.contains(&server.name)
-    };
-    let others = status.servers.iter().filter(serves).map(|server| server.domain.as_str());
-    let others = others.collect::<BTreeSet<_>>().len();
-    let width = Width { data: status.width.data, parity: status.width.parity };
-    // Stripes on fast servers are no wider than the main servers allow.
-    let are_fast = status.servers.iter().all(|it| it.is_fast() || !names.contains(&it.name));
-    (others < width.total() && !are_fast).then(|| {
-        format!(
-            "a stripe of {width} is on {} machines, and without {} only {others} can take data: some of it stays there until one is added (`okapifs join`)",
-            width.total(),
-            names.join(" and ")
-        )
-    })
 }

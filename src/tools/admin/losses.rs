@@ -53,15 +53,21 @@ fn objections(fleet: &Fleet, members: &[String], stoppage: &Stoppage) -> Vec<Str
         fleet.status.stripes.at_risk > 0 || others().any(|one| one.duty == ServerDuty::Maintenance);
     let needed = &stoppage.needed_monitors;
     let has_server = others().count() < fleet.status.servers.len();
-    let advice = if has_server { "; or stop only the server" } else { "" };
+    let advice = if has_server {
+        "; stopping only the storage servers would not affect the monitors"
+    } else {
+        ""
+    };
     let of_votes = (!needed.is_empty()).then(|| without_majority(needed) + advice);
-    stoppage.losses.objection(is_degraded).into_iter().chain(of_votes).collect()
+    let of_data =
+        stoppage.losses.objection(is_degraded).map(|why| why + &stoppage.explain_cut_off());
+    of_data.into_iter().chain(of_votes).collect()
 }
 
-/// Names the volumes that have accepted to be unreadable during a stop.
+/// Names the volumes that have accepted to be unavailable during a stop.
 pub(super) fn without_parity(stoppage: &Stoppage) -> String {
     let volumes = listed(&stoppage.volumes_without_parity);
-    format!("some files in {volumes} cannot be read meanwhile, because they have no parity")
+    format!("files in {volumes} may be unavailable meanwhile, because they have no parity")
 }
 
 /// Returns the data that would be lost if these servers or machines failed.

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::{Admin, payload};
+use okapifs_protocol::types::limits::BLOCK;
 use okapifs_protocol::types::{PlacementMap, Sealing, ServerDuty, ServerId, VolumeId, Width};
-use okapifs_protocol::wire::admin::{VolumeOutlook, VolumeStatus, counted};
+use okapifs_protocol::wire::admin::{VolumeOutlook, VolumeStatus, counted, listed};
 use okapifs_protocol::wire::claims;
 use okapifs_protocol::wire::retention::{Protection, Weakening, time_left};
 use okapifs_text::{print, when};
@@ -34,6 +35,37 @@ pub(super) fn stored_width(
         it.duty != ServerDuty::Drain && volume.class.takes(it.class) && !without.contains(&it.id)
     });
     volume.stripe_width(BTreeSet::from_iter(taking.map(|it| &it.domain)).len(), u32::MAX)
+}
+
+/// Returns what the user can do, if the stripes of some volumes do not fit on the machines that remain
+/// without these servers.
+pub(super) async fn too_wide_without(
+    admin: &Admin,
+    servers: &[String],
+) -> anyhow::Result<Option<String>> {
+    let (map, all) = (admin.placement().await?, admin.status().await?.servers);
+    let leaving = all.iter().filter(|it| servers.contains(&it.name) && !it.is_lent());
+    let leaving = Vec::from_iter(leaving.map(|it| it.id));
+    // The servers may be draining already, and still have their stripes.
+    let mut before = map.clone();
+    for server in before.servers.iter_mut().filter(|it| leaving.contains(&it.id)) {
+        server.duty = ServerDuty::Serve;
+    }
+    let (outlook, mut remedies) = (admin.outlook(&[]).await?, Vec::new());
+    for volume in admin.volumes().await? {
+        let kept = outlook.volumes.iter().find(|it| it.id == volume.id).map(|it| it.kept_bytes);
+        if let Some(now) = stored_width(&before, volume.id, &[])
+            && let Some(then) = stored_width(&map, volume.id, &leaving)
+            && then.total() < now.total()
+            && volume.used_bytes + kept.unwrap_or(0) > u64::from(then.data) * u64::from(BLOCK)
+        {
+            let (path, Width { data, parity }) = (volume.path, then);
+            remedies
+                .push(format!("`okapifs volume set MOUNT{path} --data {data} --parity {parity}`"));
+        }
+    }
+    Ok((!remedies.is_empty())
+        .then(|| format!("add a machine (okapifs join), or run {}", listed(&remedies))))
 }
 
 impl Volume {

@@ -350,4 +350,5 @@ fn a_very_deep_tree_is_not_damaged_and_takes_renames() {
     world.directory(ROOT, "other");
     world.op(0, rename(ROOT, "other", bottom, "other", RenameMode::Replace)).unwrap();
     assert_eq!(check_in_portions(&world.store, 5000), [""; 0]);
+    assert!(query::path(&world.store, bottom).unwrap().is_some());
 }

@@ -96,7 +96,9 @@ impl Peers {
                     Err(error) => Response::Unable(error.to_string()),
                 }
             }
-            Request::Recovery(_) => Response::Unable("the dispatcher answers this".to_owned()),
+            Request::Recovery(_) | Request::ConnectedServers => {
+                Response::Unable("the dispatcher answers this".to_owned())
+            }
             Request::LiftProtection { volume } => {
                 let monitor = name.to_owned();
                 match self.propose(Action::LiftProtection { volume, monitor }).await {

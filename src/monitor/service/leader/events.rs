@@ -30,14 +30,17 @@ pub(crate) async fn run(leader: &Leadership) {
 }
 
 impl Leadership {
-    /// Records the election. This monitor has known no leader for the time `leaderless`.
-    pub(crate) fn note_election(&self, leaderless: Duration) {
+    /// Records the election. This monitor has known no leader for the time `leaderless`, which is
+    /// `None` if it has known none since it started.
+    pub(crate) fn note_election(&self, leaderless: Option<Duration>) {
         let mut text = format!("it leads the monitors, in term {}", self.term);
-        if leaderless >= OUTAGE_MIN {
-            text += &format!(
-                "; they had no leader for {} s, so all mounts waited",
-                leaderless.as_secs()
-            );
+        match leaderless {
+            Some(time) if time >= OUTAGE_MIN => {
+                text +=
+                    &format!("; they had no leader for {} s, so all mounts waited", time.as_secs());
+            }
+            None if self.term > 1 => text += "; they had no leader when it started",
+            _ => {}
         }
         let name = &self.member.credentials.identity().name;
         self.state.lock().event_log.note(EventKind::MonitorLeads, name, text);

@@ -1,4 +1,5 @@
-//! Tests whether each voter can open a connection to each other voter.
+//! Tests the paths that are used only once the leader is gone: between the voters, and from the
+//! servers to the followers.
 //!
 //! Followers do not talk to each other until the leader is gone. Without these pings, a firewall
 //! between them would show only then, when no election can succeed.
@@ -9,18 +10,17 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::Leadership;
-use crate::service::group::ping::ping_monitor;
-use okapifs_protocol::types::{MonitorId, MonitorRole, ServerState};
+use super::admin::health::{Snapshot, stopped_and_remaining};
+use super::state::BrokenPaths;
+use crate::service::group::ping::{PING_TIMEOUT, ping_monitor};
+use okapifs_protocol::types::{MonitorRole, ServerId, ServerState};
 use okapifs_protocol::wire::admin::MonitorStatus;
 use okapifs_protocol::wire::metadata::Refusal;
-use okapifs_protocol::wire::peers::{Echo, Request};
+use okapifs_protocol::wire::peers::{Echo, Request, Response};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The status reports a path that has failed in this many rounds in a row.
 const MISSES_MAX: u32 = 3;
-
-/// The reason for each path that fails, by its caller and its listener.
-pub(crate) type BrokenPaths = BTreeMap<(MonitorId, MonitorId), String>;
 
 impl Leadership {
     /// Keeps the state's list of broken paths up to date until the leadership is over.
@@ -52,6 +52,32 @@ impl Leadership {
             Echo::Answered | Echo::BadDisk => None,
         });
         Ok(join_all(Vec::from_iter(pings)).await.into_iter().flatten().collect())
+    }
+
+    /// Returns the servers that are up, and would reach no monitor without these members. A server
+    /// keeps a connection to every monitor that it can reach.
+    pub(super) async fn cut_off_without(
+        &self,
+        snapshot: &Snapshot,
+        members: &[String],
+    ) -> Vec<ServerId> {
+        let (stopped, remaining) = stopped_and_remaining(snapshot, members);
+        if stopped.is_empty() || remaining.iter().any(|it| it.id == self.member.id) {
+            return Vec::new();
+        }
+        let (links, request) = (&self.member.links, &Request::ConnectedServers);
+        let asked = remaining.iter().map(|it| links.call(&it.address, request, PING_TIMEOUT));
+        let lists = Vec::from_iter(join_all(Vec::from_iter(asked)).await.into_iter().filter_map(
+            |answer| match answer {
+                Ok(Response::ConnectedServers(names)) => Some(names),
+                // The pings between the monitors have found that one.
+                _ => None,
+            },
+        ));
+        let is_cut_off = |name| !lists.is_empty() && lists.iter().all(|all| !all.contains(name));
+        let servers = snapshot.servers.iter().map(|server| &server.status);
+        let relied_on = servers.filter(|it| it.state == ServerState::Up && !it.is_lent());
+        relied_on.filter(|it| is_cut_off(&it.name)).map(|it| it.id).collect()
     }
 
     async fn ping_between(&self, from: &MonitorStatus, to: &MonitorStatus) -> Option<Echo> {

@@ -289,7 +289,9 @@ pub fn client<'a>(fleet: &'a Fleet, typed: &str) -> anyhow::Result<&'a str> {
     let found = matching_clients(fleet, typed)?;
     let valid =
         Vec::from_iter(found.iter().filter(|one| one.entry.is_some_and(|it| !it.is_revoked)));
-    match (found.iter().find(|one| one.id == typed), &valid[..], &found[..]) {
+    // A reinstalled machine has the name of its dead predecessor.
+    let named = found.iter().find(|one| one.id == typed && one.liveness() != Liveness::Dead);
+    match (named, &valid[..], &found[..]) {
         (Some(only), ..) | (None, &[only], _) | (None, _, [only]) => Ok(only.id),
         _ => Err(ambiguous(typed, &found)),
     }

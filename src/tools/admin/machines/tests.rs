@@ -188,3 +188,13 @@ fn a_new_monitor_does_not_crowd_a_machine() {
     fleet.own_id = "host4".to_owned();
     assert_eq!(crowding(&fleet, None, None), None, "another machine has had its address");
 }
+
+#[test]
+fn the_name_of_a_reinstalled_machine_never_selects_its_old_client() {
+    let mut fleet = three_machines();
+    replace_third(&mut fleet);
+    client(&fleet, "host3").expect_err("both clients are valid");
+    assert_eq!(client(&fleet, "id:host3").unwrap(), "host3");
+    entry(&mut fleet, "host3").is_revoked = true;
+    assert_eq!(client(&fleet, "host3").unwrap(), "host3-2");
+}

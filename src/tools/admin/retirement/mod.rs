@@ -17,11 +17,8 @@ use self::inventory::Inventory;
 use super::fleet::Fleet;
 use super::forecast::{Forecast, Work};
 use super::machines::Target;
-use super::volumes::Volume;
-use super::volumes::stored_width;
+use super::volumes::{Volume, too_wide_without};
 use super::{Admin, duties, summary, tokens};
-use okapifs_protocol::types::Width;
-use okapifs_protocol::types::limits::BLOCK;
 use okapifs_protocol::types::timing::SESSION_TIMEOUT;
 use okapifs_protocol::types::{MonitorRole, ServerChanges, ServerDuty, ServerState};
 use okapifs_protocol::wire::admin::{
@@ -244,29 +241,13 @@ impl<'a> Retirement<'a> {
 
     /// Fails if the other machines are too few for the stripes that the volumes store now.
     async fn refuse_if_too_wide(&self, servers: &[String]) -> anyhow::Result<()> {
-        let (map, all) = (self.admin.placement().await?, self.admin.status().await?.servers);
-        let leaving = all.iter().filter(|it| servers.contains(&it.name) && !it.is_lent());
-        let leaving = Vec::from_iter(leaving.map(|it| it.id));
-        let mut remedies = Vec::new();
-        for volume in self.admin.volumes().await? {
-            if let Some(now) = stored_width(&map, volume.id, &[])
-                && let Some(then) = stored_width(&map, volume.id, &leaving)
-                && then.total() < now.total()
-                && volume.used_bytes > u64::from(then.data) * u64::from(BLOCK)
-            {
-                let (path, Width { data, parity }) = (volume.path, then);
-                remedies.push(format!(
-                    "`okapifs volume set MOUNT{path} --data {data} --parity {parity}`"
-                ));
-            }
+        match too_wide_without(self.admin, servers).await? {
+            Some(remedy) => bail!(
+                "nothing was changed, because the other machines are too few for the stripes of {}: {remedy}; then run this command again",
+                self.name
+            ),
+            None => Ok(()),
         }
-        ensure!(
-            remedies.is_empty(),
-            "nothing was changed, because the other machines are too few for the stripes of {}: add a machine (okapifs join), or run {}; then run this command again",
-            self.name,
-            listed(&remedies)
-        );
-        Ok(())
     }
 
     async fn drain(&self, servers: &[String]) -> anyhow::Result<()> {

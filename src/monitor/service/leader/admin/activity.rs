@@ -136,7 +136,7 @@ impl Leadership {
     }
 
     /// Returns the name that `machine list` shows for the first machine.
-    fn first_machine_name(&self) -> Result<String, Refusal> {
+    pub(crate) fn first_machine_name(&self) -> Result<String, Refusal> {
         let members = self.members("")?;
         let first = members.machines().into_iter().find(|machine| machine.id == FIRST_MACHINE);
         Ok(first.map_or(FIRST_MACHINE, |machine| machine.name).to_owned())
@@ -177,7 +177,7 @@ impl Leadership {
 }
 
 /// Replaces the ID of the first machine, which users never chose, with its name.
-fn rename(machine: &mut String, first: &str) {
+pub(crate) fn rename(machine: &mut String, first: &str) {
     if machine == FIRST_MACHINE {
         first.clone_into(machine);
     }

@@ -11,14 +11,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::try_join;
-
 use super::exposure::{Affected, REQUEST_PATIENCE};
 use super::health;
 use crate::namespace::command::Action;
 use crate::namespace::query::{self, Outage};
 use crate::service::leader::Leadership;
-use crate::service::leader::monitor_paths::BrokenPaths;
+use crate::service::leader::state::BrokenPaths;
 use crate::service::leader::state::servers::Servers;
 use crate::service::leader::state::walks::STATUS_PATIENCE;
 use crate::service::origin::OriginId;
@@ -60,14 +58,17 @@ impl Leadership {
         let monitors = self.monitor_status("")?;
         let mut servers = members.to_vec();
         servers.retain(|name| monitors.iter().all(|it| it.name != *name));
-        let named = self.servers_named(&servers)?;
-        let affected = self.affected_by(origin, &named);
-        let (affected, votes) = try_join(affected, self.votes_snapshot(members)).await?;
-        let paths = affected.without_parity.keys().map(|id| self.volume_path(*id).transpose());
+        let mut named = self.servers_named(&servers)?;
+        let votes = self.votes_snapshot(members).await?;
+        let mut cut_off = self.cut_off_without(&votes, members).await;
+        cut_off.retain(|id| !named.contains(id));
+        named.extend(&cut_off);
+        let affected = self.affected_by(origin, &named).await?;
+        let stoppage = self.unaccepted(&named, Doubts::Heeded, affected)?;
         Ok(Stoppage {
-            volumes_without_parity: paths.flatten().collect::<Result<_, _>>()?,
-            losses: self.unaccepted(&named, Doubts::Heeded, affected)?,
             needed_monitors: health::needed_beside(&votes, members),
+            cut_off_servers: self.names_of(&cut_off)?,
+            ..stoppage
         })
     }
 
@@ -78,15 +79,25 @@ impl Leadership {
         self.exact_losses(named, Doubts::Heeded, &mut waiter, deadline).await
     }
 
-    /// Returns the losses that forbid a stop. A volume without parity has accepted its own.
+    /// Sets the losses that forbid a stop apart from those of volumes without parity.
     fn unaccepted(
         &self,
         named: &[ServerId],
         doubts: Doubts,
-        Affected { mut losses, without_parity }: Affected,
-    ) -> Result<Losses, Refusal> {
+        Affected { losses, without_parity }: Affected,
+    ) -> Result<Stoppage, Refusal> {
+        let mut losses = self.with_writes(named, doubts, losses)?;
         losses.unreadable -= without_parity.values().sum::<u64>();
-        self.with_writes(named, doubts, losses)
+        let mut volumes_without_parity = Vec::new();
+        let volumes = self.state.lock().servers.volumes().to_vec();
+        for volume in volumes.iter().filter(|volume| volume.width.parity == 0) {
+            let Some(path) = self.volume_path(volume.id)? else { continue };
+            let waits = losses.volumes_waiting.extract_if(.., |it| *it == path).count() > 0;
+            if waits || without_parity.contains_key(&volume.id) {
+                volumes_without_parity.push(path);
+            }
+        }
+        Ok(Stoppage { losses, volumes_without_parity, ..Stoppage::default() })
     }
 
     /// Returns a snapshot for deciding which monitors are needed. If members are about to be
@@ -331,6 +342,32 @@ impl Leadership {
         self.log_change(EventKind::ServerRemoved, &name, "it was removed from the cluster").await
     }
 
+    /// Removes a monitor, unless the cluster could then depend on a machine in maintenance.
+    pub(crate) async fn remove_monitor(
+        &self,
+        id: Option<u128>,
+        name: String,
+        once_replaced: bool,
+    ) -> Result<(), Refusal> {
+        let _turn = self.duties.lock().await;
+        let action = Action::RemoveMonitor { name: name.clone(), once_replaced }.once(id);
+        if query::has_receipt(&*self.store, id)? {
+            return self.submit_about(action).await;
+        }
+        if let Some(why) =
+            health::objection_to_removal(&self.members("")?, &name).filter(|_| !once_replaced)
+        {
+            return Err(Refusal::Malformed(why));
+        }
+        self.submit_about(action).await?;
+        if query::level(&*self.store)? >= STOPPAGE_LEVEL {
+            // This monitor may be the one that leaves, so it does not wait for the event.
+            let text = "an administrator has removed it".to_owned();
+            self.state.lock().event_log.note(EventKind::MonitorRemoved, &name, text);
+        }
+        Ok(())
+    }
+
     async fn objection_to(
         &self,
         origin: Option<OriginId>,
@@ -356,8 +393,12 @@ impl Leadership {
                 now = self.exact_losses(&[], doubts, waiter, deadline).await?;
                 without = self.exact_losses(&[server], doubts, waiter, deadline).await?;
             }
-            let now = self.unaccepted(&[], doubts, now)?;
-            let without = self.unaccepted(&[server], doubts, without)?;
+            // Unlike maintenance, other changes last, so no volume has accepted them.
+            let losses = |named: &[ServerId], affected: Affected| match waiter {
+                Some(_) => self.unaccepted(named, doubts, affected).map(|it| it.losses),
+                None => self.with_writes(named, doubts, affected.losses),
+            };
+            let (now, without) = (losses(&[], now)?, losses(&[server], without)?);
             if let Some(why) = without.objection_to(name, changes, &now) {
                 return Ok(Some(why));
             }

@@ -1,6 +1,6 @@
 //! The leader's handling of administrative commands, status and health.
 
-mod activity;
+pub(super) mod activity;
 mod claims;
 mod containers;
 mod exposure;

@@ -91,10 +91,8 @@ impl Leadership {
                 Ok(Response::Holders { found, next })
             }
             Request::RemoveMonitor { name, once_replaced } => {
-                match self.submit(Action::RemoveMonitor { name, once_replaced }.once(id)).await? {
-                    Outcome::Refused(why) => Err(Refusal::Malformed(why)),
-                    _ => self.wait_for_backups().await.map(|()| Response::Done),
-                }
+                self.remove_monitor(id, name, once_replaced).await?;
+                self.wait_for_backups().await.map(|()| Response::Done)
             }
             Request::SetServer { name, changes } => {
                 self.set_server(Some(caller.id()), id, name, changes).await.map(|()| Response::Done)

@@ -3,6 +3,7 @@
 use crate::feed::{Recording, Watched};
 use crate::namespace::query;
 use crate::service::leader::Leadership;
+use crate::service::leader::admin::activity::rename;
 use okapifs_protocol::types::{Errno, Ino, SessionId};
 use okapifs_protocol::wire::feed::{Cursor, Page};
 use okapifs_protocol::wire::metadata::Refusal;
@@ -24,10 +25,20 @@ impl Leadership {
             // A command that was being applied when the recording began is not in it.
             self.wait_for_proposed().await?;
         }
-        let (recording, watched) =
-            (self.member.machine.recording.lock(), Watched { dir, subtree: subtree.flatten() });
-        let recording = recording.as_ref().ok_or(Refusal::NoLeader)?;
-        Ok(Ok(recording.page(watched, cursor, query::op_seq(&*self.store)?)))
+        let mut page = {
+            let (recording, watched) =
+                (self.member.machine.recording.lock(), Watched { dir, subtree: subtree.flatten() });
+            let recording = recording.as_ref().ok_or(Refusal::NoLeader)?;
+            recording.page(watched, cursor, query::op_seq(&*self.store)?)
+        };
+        if !page.changes.is_empty() {
+            let first = self.first_machine_name()?;
+            page.changes
+                .iter_mut()
+                .flat_map(|it| &mut it.machine)
+                .for_each(|it| rename(it, &first));
+        }
+        Ok(Ok(page))
     }
 
     /// Begins or prolongs this term's recording. Returns true if the cursor belongs to it.

@@ -71,6 +71,7 @@ fn aspect(kind: EventKind) -> Option<Aspect> {
         | EventKind::VolumeDeleted
         | EventKind::ServerDuty
         | EventKind::ServerRemoved
+        | EventKind::MonitorRemoved
         | EventKind::ClientEvicted => None,
     }
 }

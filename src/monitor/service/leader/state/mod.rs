@@ -55,7 +55,10 @@ use crate::leases::Leases;
 use crate::namespace::query;
 use crate::service::origin::{Origin, OriginId};
 use crate::store::{Store, StoreError};
-use okapifs_protocol::types::{Epoch, ServerId, SessionId, TicketKey};
+use okapifs_protocol::types::{Epoch, MonitorId, ServerId, SessionId, TicketKey};
+
+/// The reason for each path between voters that fails, by its caller and its listener.
+pub(crate) type BrokenPaths = BTreeMap<(MonitorId, MonitorId), String>;
 
 pub(crate) struct State {
     pub(crate) sessions: Sessions,
@@ -75,7 +78,7 @@ pub(crate) struct State {
     room: Option<Room>,
     pub(crate) rebuild: Plan,
     /// The paths between voters that have been failing for a while.
-    pub(crate) broken_monitor_paths: super::monitor_paths::BrokenPaths,
+    pub(crate) broken_monitor_paths: BrokenPaths,
     pub(crate) walks: Walks,
     pub(crate) replacements: Replacements,
     pub(crate) agents: Agents,

@@ -25,10 +25,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use disks::disk_label;
 pub(crate) use history::{Dropped, is_recent_drop};
-pub(crate) use votes::{needed_beside, objection_to_maintenance, to_spare};
+pub(crate) use votes::{
+    needed_beside, objection_to_maintenance, objection_to_removal, stopped_and_remaining, to_spare,
+};
 
 use crate::namespace::records::Recovery;
-use crate::service::leader::monitor_paths::BrokenPaths;
+use crate::service::leader::state::BrokenPaths;
 use crate::service::leader::state::rebuild::{Shortfall, Stall};
 use crate::service::leader::state::servers::Doubt;
 use crate::service::leader::state::servers::full::full_bytes;

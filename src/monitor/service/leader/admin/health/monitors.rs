@@ -22,7 +22,14 @@ pub(super) fn reasons(
         reasons.extend(advice.map(|text| Reason::warn("monitor-disk", text).about([subject])));
     }
     let is_told = |one: &MonitorStatus| down.iter().any(|machine| machine.monitors.contains(&one));
-    for monitor in monitors().filter(|one| one.state == ServerState::Down && !is_told(one)) {
+    // A server on the same machine names the wrong clock.
+    let has_other_time = |one: &MonitorStatus| {
+        let mut late = snapshot.servers.iter().filter(|server| server.other_time.is_some());
+        let own = machines.iter().find(|machine| machine.has_member(&one.name));
+        own.is_some_and(|machine| late.any(|server| machine.has_member(&server.status.name)))
+    };
+    let is_unexplained = |one: &&MonitorStatus| !is_told(one) && !has_other_time(one);
+    for monitor in monitors().filter(|one| one.state == ServerState::Down).filter(is_unexplained) {
         let name = &monitor.name;
         if snapshot.monitors_without_disk.contains(&monitor.id) {
             reasons.push(dead_disk(monitor, machines));

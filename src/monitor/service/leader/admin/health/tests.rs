@@ -535,7 +535,16 @@ fn a_machine_that_answers_with_a_wrong_time_is_not_called_down() {
     now.servers[1].other_time = Some("its clock says noon".to_owned());
     let said = judge(&now).1.join("\n");
     assert!(said.contains("it runs on machine host2, but its clock says noon"), "{said}");
-    assert!(!said.contains("down or cut off"), "{said}");
+    assert!(!said.contains("down or cut off") && !said.contains("monitor replace"), "{said}");
+}
+
+#[test]
+fn no_voter_is_removed_while_another_is_in_maintenance() {
+    let mut now = well();
+    assert_eq!(objection_to_removal(&now, "monitor-b"), None);
+    now.servers[0].status.duty = ServerDuty::Maintenance;
+    assert!(objection_to_removal(&now, "monitor-b").is_some_and(|why| why.contains("host1 --end")));
+    assert_eq!(objection_to_removal(&now, "monitor-a"), None);
 }
 
 #[test]

@@ -48,10 +48,21 @@ fn spare_among(snapshot: &Snapshot, voters: &[&MonitorStatus]) -> usize {
     (0..voters.len()).map(without).min().unwrap_or(0)
 }
 
-/// Returns the monitors that stop with these members, if the cluster depends on them. A server takes
+/// Returns the monitors that stop with these members, if the cluster depends on them.
+pub(crate) fn needed_beside(snapshot: &Snapshot, members: &[String]) -> Vec<String> {
+    match stopped_and_remaining(snapshot, members) {
+        (_, remaining) if suffice(snapshot, &remaining) => Vec::new(),
+        (stopped, _) => stopped.into_iter().map(|monitor| monitor.name.clone()).collect(),
+    }
+}
+
+/// Returns the working voters that stop with these members, and those that stay on. A server takes
 /// its machine's monitors along, unless that is the only machine, with which the cluster obviously
 /// stops. The machines that are in maintenance count as stopped already.
-pub(crate) fn needed_beside(snapshot: &Snapshot, members: &[String]) -> Vec<String> {
+pub(crate) fn stopped_and_remaining<'a>(
+    snapshot: &'a Snapshot,
+    members: &[String],
+) -> (Vec<&'a MonitorStatus>, Vec<&'a MonitorStatus>) {
     let mut machines = snapshot.serving_machines();
     if machines.len() < 2 {
         machines.clear();
@@ -61,10 +72,7 @@ pub(crate) fn needed_beside(snapshot: &Snapshot, members: &[String]) -> Vec<Stri
     let (stopped, mut remaining): (Vec<_>, Vec<_>) = working_voters(snapshot)
         .partition(|one| members.contains(&one.name) || machine_of(one).is_some_and(is_named));
     remaining.retain(|one| !machine_of(one).is_some_and(|it| may_stop(snapshot, it, None)));
-    match suffice(snapshot, &remaining) {
-        true => Vec::new(),
-        false => stopped.into_iter().map(|monitor| monitor.name.clone()).collect(),
-    }
+    (stopped, remaining)
 }
 
 /// Returns true if all servers of a machine are in maintenance, once the server `next` is too.
@@ -72,6 +80,18 @@ fn may_stop(snapshot: &Snapshot, machine: &Machine<'_>, next: Option<&str>) -> b
     let is_announced = |server: &Server| server.may_stop() || next == Some(&server.status.name);
     let is_own = |server: &&Server| machine.servers.iter().any(|it| it.id == server.status.id);
     !machine.servers.is_empty() && snapshot.servers.iter().filter(is_own).all(is_announced)
+}
+
+/// Returns why a voter must not be removed: the last votes could pass to a machine that may stop.
+pub(crate) fn objection_to_removal(snapshot: &Snapshot, monitor: &str) -> Option<String> {
+    votes_of(&snapshot.monitors).find(|it| it.name == monitor)?;
+    let machines = snapshot.serving_machines();
+    let mut others = machines.iter().filter(|it| !it.has_member(monitor));
+    let other = others.find(|it| it.voters().next().is_some() && may_stop(snapshot, it, None))?;
+    Some(format!(
+        "{monitor} must keep its vote while {0} is in maintenance: end that first (okapifs server maintenance {0} --end)",
+        other.name
+    ))
 }
 
 /// Returns why a server must not be in maintenance, if that lets its machine stop while the quorum
