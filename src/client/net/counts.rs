@@ -78,6 +78,10 @@ impl Shards for Counted<dyn Shards> {
         self.inner.ping(server)
     }
 
+    fn is_local(&self, server: ServerId) -> bool {
+        self.inner.is_local(server)
+    }
+
     fn progress(&self, server: ServerId) -> Progress {
         self.inner.progress(server)
     }

@@ -48,6 +48,9 @@ pub trait Shards: Send + Sync + 'static {
     /// Returns the latest progress on any connection to the server.
     fn progress(&self, server: ServerId) -> Progress;
 
+    /// Returns true if a connection has shown that the server runs on this machine.
+    fn is_local(&self, server: ServerId) -> bool;
+
     fn update(&self, placement: &PlacementMap);
 }
 

@@ -281,6 +281,12 @@ impl Shards for ServerLinks {
         })
     }
 
+    fn is_local(&self, server: ServerId) -> bool {
+        let server = self.servers.lock().get(&server).map(Arc::clone);
+        let mut all = server.iter().flat_map(|server| &server.connections);
+        all.any(|open| open.lock().as_ref().is_some_and(|open| open.connection.is_local()))
+    }
+
     fn update(&self, placement: &PlacementMap) {
         let mut servers = self.servers.lock();
         servers.retain(|id, _| placement.servers.iter().any(|entry| entry.id == *id));

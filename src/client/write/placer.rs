@@ -192,10 +192,13 @@ impl Placer {
                 complained = false;
             }
             let id = self.session.next_stripe().await?;
-            let chosen = match wanted.tier {
+            let mut chosen = match wanted.tier {
                 Tier::Fast => self.choose_fast(wanted, id),
                 Tier::Main => self.choose(wanted, id, &[]).placed(),
             };
+            if let Some((width, servers)) = &mut chosen {
+                placement::keep_data_local(*width, servers, |it| self.shards.is_local(it));
+            }
             if let Some((width, servers)) = chosen
                 && let Some(placed) =
                     self.attempt(wanted, id, width, &servers, payload, pieces).await

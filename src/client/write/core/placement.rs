@@ -82,6 +82,19 @@ pub(crate) fn choose(
     }
 }
 
+/// Reorders a stripe's servers, so that the writer's own machine has a data shard instead of parity.
+/// Reads there then fetch one shard less over the network.
+pub(crate) fn keep_data_local(
+    width: Width,
+    servers: &mut [ServerId],
+    is_local: impl Fn(ServerId) -> bool,
+) {
+    let local = servers.iter().position(|server| is_local(*server));
+    if let Some(parity) = local.filter(|at| *at >= usize::from(width.data)) {
+        servers.swap(0, parity);
+    }
+}
+
 /// Returns the servers that would take new data if they were up and out of maintenance.
 pub(crate) fn absent(map: &PlacementMap) -> Vec<ServerId> {
     let absent = map.servers.iter().filter(|server| stays(server) && !server.takes_data());
@@ -388,5 +401,16 @@ mod tests {
         assert_eq!(widths(&map, &[1, 2, 3], 8192), None, "other stripes never use fast servers");
         map.volumes[0].class = "ssd".parse().unwrap();
         assert_eq!(fast(&map, &[], &[]), None);
+    }
+
+    #[test]
+    fn the_writers_machine_gets_a_data_shard() {
+        let ordered = |local: &[u64]| {
+            let mut servers = [1, 2, 3].map(ServerId);
+            keep_data_local(Width { data: 2, parity: 1 }, &mut servers, |it| local.contains(&it.0));
+            servers.map(|server| server.0)
+        };
+        assert_eq!(ordered(&[3]), [3, 2, 1]);
+        assert_eq!([&[][..], &[2], &[1, 2, 3]].map(ordered), [[1, 2, 3]; 3]);
     }
 }

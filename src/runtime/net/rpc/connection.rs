@@ -50,6 +50,8 @@ struct Agreed {
     peer: Option<Peer>,
     /// The TCP socket of a member's connection. The link owns it.
     socket: Option<RawFd>,
+    /// The connection uses a Unix socket.
+    is_local: bool,
     level: u32,
     incarnation: Incarnation,
 }
@@ -205,6 +207,11 @@ impl Connection {
         matches!(&self.0.agreed.peer, Some(Peer::Member(peer)) if peer.name == name)
     }
 
+    /// Returns true if the other end is known to run on this machine.
+    pub fn is_local(&self) -> bool {
+        self.0.agreed.is_local
+    }
+
     /// Resolves when the connection is gone.
     pub async fn closed(&self) {
         self.0.link.closed().await;
@@ -302,7 +309,7 @@ async fn greet(
         if let Some(unix) = local::connect(address).await {
             let mut tls = connector.connect(name.clone(), unix).await.map_err(failed)?;
             let agreed = say_hello(target, &mut tls, hello()).await?;
-            let agreed = Agreed { peer: peer_of(tls.get_ref().1), ..agreed };
+            let agreed = Agreed { peer: peer_of(tls.get_ref().1), is_local: true, ..agreed };
             match local::leave_tls(tls).await {
                 Ok(stream) => return Ok((stream, agreed)),
                 Err(error) => {
@@ -407,7 +414,7 @@ fn accepted(target: Target<'_>, hello: &Hello, welcome: Welcome) -> Result<Agree
     let address = target.address.to_owned();
     match welcome {
         Welcome::Accepted { level, incarnation } => {
-            Ok(Agreed { peer: None, socket: None, level, incarnation })
+            Ok(Agreed { peer: None, socket: None, is_local: false, level, incarnation })
         }
         Welcome::OtherLevels { ours } => {
             Err(ConnectError::OtherLevels { address, ours: hello.levels, theirs: ours })
