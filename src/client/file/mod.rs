@@ -83,7 +83,6 @@ pub struct FileState {
     pub buffer: WriteBuffer,
     /// When a program last wrote, or set attributes that wait for a commit.
     pub(crate) last_write: Duration,
-    pub(crate) unclosed: Option<Unclosed>,
     /// The growing run was begun by a write that could not wait for the backlog.
     pub(crate) is_unthrottled: bool,
     /// Frozen data that is not yet committed, oldest first.
@@ -109,17 +108,6 @@ pub struct FileState {
     pub losses: FileLosses,
     pub(crate) used: Duration,
 }
-
-/// The writes to a file since a program last closed one of its descriptors.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Unclosed {
-    /// When the first of them was made.
-    pub(crate) since: Duration,
-    pub(crate) bytes: u64,
-}
-
-/// A file is *streaming* once this much has been written to it without a close.
-const STREAM_BYTES_MIN: u64 = 4 << 20;
 
 /// The bytes of a file that are in one frozen stripe.
 #[derive(Debug)]
@@ -270,12 +258,6 @@ impl FileState {
                 bytes += range.end - range.start;
                 is_small(bytes)
             })
-    }
-
-    /// Returns when the stream began, if a program is still streaming into the file.
-    pub(crate) fn streaming_since(&self) -> Option<Duration> {
-        let stream = self.unclosed.filter(|it| self.handles > 0 && it.bytes >= STREAM_BYTES_MIN)?;
-        (!self.has_little_unsaved(0)).then_some(stream.since)
     }
 
     /// Returns the time at which the oldest uncommitted byte was written.

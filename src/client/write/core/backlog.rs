@@ -1,6 +1,6 @@
 //! Limits a volume's backlog by the time that it takes to drain.
 //!
-//! The *backlog* is the data that is dirty or being placed. A sync of the mount waits for all of
+//! The *backlog* is the data that is dirty or being placed. A directory's fsync waits for all of
 //! it, and so does another machine that looks at a copy. Placed stripes do not count, because one
 //! request commits them all, and because writers should not notice an election.
 //!
