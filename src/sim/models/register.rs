@@ -309,8 +309,15 @@ impl Model for Register {
         let is_intact = |owner: Owner| {
             fates(owner, span.ended) == Fate::Intact || reads_own_writes && owner.pid == span.by.pid
         };
-        let mut next = self.clone();
-        Vec::from_iter(next.apply(call, span.by, &is_intact).map(|()| next))
+        // With `dirsync`, a buffered write waits for the monitors and can outlast its session.
+        let outlasts = matches!(call, Call::Write(_) | Call::Extend(_))
+            && span.first != span.by
+            && fates(span.first, span.began) == Fate::Intact;
+        let applied = |owner| {
+            let mut next = self.clone();
+            next.apply(call, owner, &is_intact).map(|()| next)
+        };
+        [span.by].into_iter().chain(outlasts.then_some(span.first)).filter_map(applied).collect()
     }
 
     fn is_observation(call: &Call) -> bool {
@@ -403,6 +410,23 @@ mod tests {
             let wrong = unexplained(Register::new(0), &calls, &|_, _| Fate::Evicted);
             assert_eq!(wrong.is_none(), follows_loss);
         }
+    }
+
+    #[test]
+    fn a_write_that_outlasts_its_session_may_have_been_buffered_in_it() {
+        let is_explained = |evicted_at| {
+            let (old, new) = (span(1, 1, 2, 3), span(1, 2, 1, 9));
+            let calls = [
+                (Span { first: old.by, ..new }, Call::Write(5)),
+                (old, read(5)),
+                (span(2, 3, 6, 7), read(0)),
+            ];
+            let fates = |owner, at| {
+                if owner == old.by && at >= evicted_at { Fate::Evicted } else { Fate::Intact }
+            };
+            unexplained(Register::new(0), &calls, &fates).is_none()
+        };
+        assert!(is_explained(5) && !is_explained(0) && !is_explained(8));
     }
 
     #[test]
