@@ -29,6 +29,10 @@ impl Latency {
 
     /// Returns how long to wait before also asking another server.
     pub(crate) fn hedge_after(&self) -> Duration {
+        if self.recent.is_empty() {
+            // The first request also waits for its connection, perhaps on a distant link.
+            return HEDGE_MAX;
+        }
         let usual = median(&self.recent);
         (usual * LATE_FACTOR).clamp(HEDGE_MIN, (usual * 2).clamp(HEDGE_MAX, SILENCE_MAX))
     }
@@ -54,6 +58,8 @@ mod tests {
     #[test]
     fn the_hedge_delay_follows_the_typical_latency_and_ignores_an_outlier() {
         let mut latency = Latency::default();
+        assert_eq!(latency.hedge_after(), HEDGE_MAX);
+        latency.record(Duration::from_millis(1));
         assert_eq!(latency.hedge_after(), HEDGE_MIN);
         for _ in 0..100 {
             latency.record(Duration::from_millis(30));
