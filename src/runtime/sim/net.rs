@@ -79,6 +79,8 @@ pub struct Network {
     /// The machines whose connections break at random, once for each such fault.
     pub flaky: Vec<IpAddr>,
     connections: Vec<Weak<Mutex<Connection>>>,
+    /// When each socket last passed bytes to the other machine, by descriptor.
+    pub(crate) deliveries: Vec<Option<Instant>>,
 }
 
 struct Connection {
@@ -274,7 +276,10 @@ pub(crate) async fn connect(process: &Process, address: SocketAddr) -> io::Resul
         is_broken: false,
     }));
     network.lock().connections.push(Arc::downgrade(&connection));
+    let first = network.lock().deliveries.len();
+    network.lock().deliveries.extend([None; 2]);
     let [ours, theirs] = [0, 1].map(|end| Socket {
+        descriptor: first + end,
         connection: Arc::clone(&connection),
         end,
         arrival: Box::pin(sleep(Duration::ZERO)),
@@ -330,6 +335,7 @@ impl Pipe {
 /// One end of a connection.
 pub(crate) struct Socket {
     connection: Arc<Mutex<Connection>>,
+    pub(crate) descriptor: usize,
     end: usize,
     arrival: Pin<Box<Sleep>>,
     /// When this end may put more bytes on a [`Wire`].
@@ -384,7 +390,7 @@ impl AsyncWrite for Socket {
         if crate::is_killed() {
             return Poll::Pending;
         }
-        let Self { connection, end, next_turn, turn_bytes, .. } = self.get_mut();
+        let Self { connection, descriptor, end, next_turn, turn_bytes, .. } = self.get_mut();
         if next_turn.deadline() > Instant::now() {
             ready!(next_turn.as_mut().poll(context));
         }
@@ -401,8 +407,9 @@ impl AsyncWrite for Socket {
         if connection.is_broken {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        let (ends, pipe) = (connection.ends, &mut connection.pipes[*end]);
         let mut network = world::get().network.lock();
+        let is_stalled = network.is_stalled(&connection, *end);
+        let (ends, pipe) = (connection.ends, &mut connection.pipes[*end]);
         let wire = network.wire(ends[*end], ends[1 - *end]);
         let travelling = wire.as_ref().map_or(0, |it| it.bytes_in(it.delay));
         if pipe.bytes >= BUFFER_BYTES + travelling {
@@ -423,6 +430,9 @@ impl AsyncWrite for Socket {
                     due
                 }
             };
+            if !is_stalled && !network.is_cut(ends[1 - *end], ends[*end]) {
+                network.deliveries[*descriptor] = Some(Instant::now());
+            }
             // The bytes are encrypted, so their tail depends on all of them.
             world::get().record((ends, bytes.len(), bytes.last_chunk::<16>()));
             pipe.push_due(Bytes::copy_from_slice(bytes), due);

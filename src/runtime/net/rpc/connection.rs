@@ -320,7 +320,7 @@ async fn greet(
         let (stream, socket) = socket::connect(address).await.map_err(failed)?;
         let mut tls = connector.connect(name, buffered(stream)).await.map_err(failed)?;
         let agreed = say_hello(target, &mut tls, hello()).await?;
-        let agreed = Agreed { peer: peer_of(tls.get_ref().1), socket, ..agreed };
+        let agreed = Agreed { peer: peer_of(tls.get_ref().1), socket: Some(socket), ..agreed };
         Ok((encrypted(tls.into()), agreed))
     })
     .await

@@ -25,18 +25,23 @@ pub(super) async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(tokio::net::lookup_host(address).await?.collect())
 }
 
-/// Returns a new connection with its descriptor. A simulated connection has none.
-pub(super) async fn connect(address: SocketAddr) -> io::Result<(Stream, Option<RawFd>)> {
-    simulated!(process => Ok((Box::new(crate::sim::net::connect(&process, address).await?), None)));
+/// Returns a new connection with its descriptor.
+pub(super) async fn connect(address: SocketAddr) -> io::Result<(Stream, RawFd)> {
+    simulated!(process => {
+        let socket = crate::sim::net::connect(&process, address).await?;
+        let descriptor = socket.descriptor as RawFd;
+        Ok((Box::new(socket), descriptor))
+    });
     let stream = TcpStream::connect(address).await?;
     let socket = stream.as_raw_fd();
-    Ok((configured(stream)?, Some(socket)))
+    Ok((configured(stream)?, socket))
 }
 
 /// Returns the last time at which the kernel was still both sending data and receiving
 /// acknowledgements. Either alone proves nothing: data is sent again to a dead machine, and the
 /// machine of a hung process answers probes.
 pub(super) fn last_delivery(socket: RawFd) -> Option<Instant> {
+    simulated!(_ => crate::sim::world::get().network.lock().deliveries[socket as usize]);
     // SAFETY: The structure contains only integers.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let (buffer, mut length) = ((&raw mut info).cast(), size_of_val(&info) as libc::socklen_t);
