@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from commands import retry, run
-from hardware import DESKTOPS, NODES, Disk, Hardware
+from hardware import DESKTOPS, Disk, Hardware
 from report import progress
 from systems import System
 
@@ -15,7 +15,7 @@ Work = Callable[[], float]
 
 
 class Bench:
-    """A mounted filesystem. Steps work in `here`; `elsewhere` is the other desktop's mount."""
+    """A mounted filesystem. Steps work in `here`; `elsewhere` is another desktop's mount."""
 
     def __init__(self, lab: Hardware, system: System, store: Callable[[str, float], None]) -> None:
         self.lab = lab
@@ -25,8 +25,13 @@ class Bench:
         self.here = lab.mount_point(self.desktop)
         self.elsewhere = lab.mount_point(DESKTOPS[1])
         system.start(lab)
+        self.mounted: list[int] = []
         for host in DESKTOPS:
-            system.mount(lab, host)
+            self.mount(host)
+
+    def mount(self, host: int) -> None:
+        self.system.mount(self.lab, host)
+        self.mounted.append(host)
 
     def record(self, row: str, value: float, note: str = "") -> None:
         progress(f"  {row}: {value:.2f}{note}")
@@ -55,8 +60,8 @@ class Bench:
 
         def work_and_sync() -> float:
             amount = work()
-            with ThreadPoolExecutor(len(NODES)) as pool:
-                list(pool.map(Disk.sync, [self.lab.disks[node] for node in NODES]))
+            with ThreadPoolExecutor(len(self.lab.nodes)) as pool:
+                list(pool.map(Disk.sync, [self.lab.disks[node] for node in self.lab.nodes]))
             return amount
 
         self.rate(row, work_and_sync)
@@ -66,10 +71,10 @@ class Bench:
         self.rate(row, work)
 
     def drop_caches(self) -> None:
-        """Remounts the desktops, and drops the nodes' cached data."""
-        for host in DESKTOPS:
+        """Mounts everything again, and drops the nodes' cached data."""
+        for host in self.mounted:
             retry(partial(run, "umount", self.lab.mount_point(host)))
-        for node in NODES:
+        for node in self.lab.nodes:
             self.lab.disks[node].drop_cache()
-        for host in DESKTOPS:
+        for host in self.mounted:
             self.system.mount(self.lab, host)

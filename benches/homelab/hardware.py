@@ -1,4 +1,4 @@
-"""Models three nodes and two desktops on a switch.
+"""Models some nodes and three desktops on a switch.
 
 Each node has a hard disk, which is a loop device in memory with the timing of hdd.c. Its boot SSD,
 which holds the metadata, is a temporary directory without a speed limit.
@@ -14,8 +14,7 @@ from pathlib import Path
 from commands import run
 from network import Network
 
-NODES = (1, 2, 3)
-DESKTOPS = (4, 5)
+DESKTOPS = (21, 22, 23)
 SPARE_DISK = 0
 SECTORS_PER_MIB = 2048
 QUEUE_SETTINGS = {
@@ -60,18 +59,19 @@ class Disk:
 class Hardware:
     """The disks, hosts and network. `cleanup` removes them, even if they are only half built."""
 
-    def __init__(self, mbit: int, cleanup: ExitStack) -> None:
+    def __init__(self, nodes: int, mbit: int, cleanup: ExitStack) -> None:
+        self.nodes = tuple(range(1, nodes + 1))
         self.cleanup = cleanup
         self.top = Path(tempfile.mkdtemp(prefix="homelab."))
         cleanup.callback(run, "rm", "-rf", "--one-file-system", self.top)
         self.top.chmod(0o755)
         self.mount("-t", "tmpfs", "-o", "size=14G", "none", at=self.top / "ram")
         hdd = self.compile("hdd", library="fuse3")
-        self.disks = {number: self.add_disk(number, hdd) for number in (*NODES, SPARE_DISK)}
-        for host in DESKTOPS:
+        self.disks = {number: self.add_disk(number, hdd) for number in (*self.nodes, SPARE_DISK)}
+        for host in self.nodes + DESKTOPS:
             self.mount_point(host).mkdir()
             cleanup.callback(unmount, self.mount_point(host))
-        self.network = Network(NODES + DESKTOPS, mbit, cleanup)
+        self.network = Network(self.nodes + DESKTOPS, mbit, cleanup)
 
     def compile(self, name: str, library: str) -> Path:
         flags = run("pkg-config", "--cflags", "--libs", library).split()

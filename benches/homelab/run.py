@@ -11,7 +11,6 @@ import shutil
 import signal
 import subprocess
 import sys
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -40,14 +39,16 @@ SHARED_STEPS = {
     "wifi": steps.wifi,
     "delay": steps.delay,
     "idle": steps.idle,
+    "writers": steps.writers,
 }
 SEPARATE_STEPS = {
     "fast-link": "Runs films at 2.5 Gbit/s.",
+    "six-nodes": "Runs films on six nodes.",
     "away": steps.away.__doc__,
     "rebuild": steps.rebuild.__doc__,
 }
 DEFAULT_SYSTEMS = "okapifs,gluster,moosefs"
-DEFAULT_STEPS = "films,photos,download,busy,look,wifi,delay,fast-link"
+DEFAULT_STEPS = "films,photos,download,busy,look,wifi,delay,writers,fast-link"
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -134,12 +135,10 @@ def plan(system: System, names: list[str], mbit: int) -> list[Trial]:
     """Divides the chosen steps among clusters."""
     shared = [step for name, step in SHARED_STEPS.items() if name in names]
     trials = [Trial(system, shared, mbit)] if shared else []
-    if "busy" in names and isinstance(system, Okapifs):
-        # No other step may use this option: `photos` relies on a directory's fsync to save data.
-        with_option = replace(system, mount_option="fsync_dir=names")
-        trials.append(Trial(with_option, [steps.busy], mbit, "with `fsync_dir=names`: "))
     if "fast-link" in names:
         trials.append(Trial(system, [steps.films], 2500, "at 2.5 Gbit/s: "))
+    if "six-nodes" in names:
+        trials.append(Trial(system, [steps.films], mbit, "on six nodes: ", nodes=6))
     if "away" in names:
         trials.append(Trial(system, [steps.away], mbit))
     if "rebuild" in names and isinstance(system, Okapifs):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from bench import Bench, Work
 from commands import run, wait_until
-from hardware import SPARE_DISK
+from hardware import DESKTOPS, SPARE_DISK
 from systems import Okapifs
 from work import DATA, KIB, MIB, copying, duration, read, repeat, save, together, write
 
@@ -26,6 +26,25 @@ def films(bench: Bench) -> None:
     bench.cold_rate("read a film, MiB/s", lambda: read(film))
     bench.cold_rate("read four at once, MiB/s", lambda: together(read, four))
     bench.cold_rate("read one of the four, MiB/s", lambda: read(four[0]))
+
+
+def writers(bench: Bench) -> None:
+    """Writes from three desktops at once, from one with a faster link, and from a node."""
+    lab, node = bench.lab, bench.lab.nodes[0]
+    three = [lab.mount_point(host) / f"from{host}" for host in DESKTOPS]
+    bench.stored_rate(
+        "three desktops write at once, MiB/s", lambda: together(partial(write, mib=256), three)
+    )
+    lab.network.set_speed(bench.desktop, 10 * lab.network.mbit)
+    bench.stored_rate(
+        "with ten times the nodes' link: write a film, MiB/s",
+        lambda: write(bench.here / "hasty", 512),
+    )
+    lab.network.set_speed(bench.desktop, lab.network.mbit)
+    bench.mount(node)
+    film = lab.mount_point(node) / "local"
+    bench.stored_rate("on a node: write a film, MiB/s", lambda: write(film, 512))
+    bench.cold_rate("on a node: read it, MiB/s", lambda: read(film))
 
 
 def photos(bench: Bench) -> None:

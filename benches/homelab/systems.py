@@ -10,13 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
-from commands import LabError, retry, run, wait_until
-from hardware import DESKTOPS, NODES, SPARE_DISK, Hardware
+from commands import retry, run, wait_until
+from hardware import DESKTOPS, SPARE_DISK, Hardware
 from network import SUBNET, address
-
-
-class OptionRefusedError(LabError):
-    """The OkapiFS program does not know a mount option."""
 
 
 class System(ABC):
@@ -45,12 +41,11 @@ class Ext4(System):
 
 @dataclass
 class Okapifs(System):
-    """OkapiFS with 2+1 stripes, and optionally a fast server on each boot SSD."""
+    """OkapiFS with 2+1 stripes, or 4+2 on six nodes. The boot SSDs may have fast servers."""
 
     packages = ("xfsprogs",)
     program: Path
     has_fast_servers: bool = False
-    mount_option: str = ""
 
     def admin(self, lab: Hardware, host: int, *words: object) -> str:
         return lab.run_on(host, self.program, *words, "--cluster", lab.top / f"h{host}")
@@ -65,42 +60,37 @@ class Okapifs(System):
         wait_until("the cluster is healthy", lambda: self.status(lab)["health"] == "ok")
 
     def start(self, lab: Hardware) -> None:
-        for host in NODES + DESKTOPS:
+        for host in lab.nodes + DESKTOPS:
             home = lab.top / f"h{host}"
             if host == 1:
                 words = ["init", home, "--listen", address(1)]
             else:
-                role = "node" if host in NODES else "client"
+                role = "node" if host in lab.nodes else "client"
                 token = self.admin(lab, 1, "token", "new", "--role", role).strip()
                 words = ["join", address(1), token, "--dir", home, "--name", home.name]
-            if host in NODES:
+            if host in lab.nodes:
                 words += ["--disk", lab.disks[host].path]
             lab.run_on(host, self.program, *words, "--no-start")
-            if host in NODES:
+            if host in lab.nodes:
                 lab.spawn(host, self.program, "agent", home)
                 self.wait_for_servers(lab, host)
         self.wait_for_health(lab)
         if self.has_fast_servers:
-            for node in NODES:
+            for node in lab.nodes:
                 ssd = lab.top / f"ssd{node}"
                 ssd.mkdir()
                 self.admin(lab, node, "server", "add", "--fast", "--disk", ssd)
-            self.wait_for_servers(lab, 2 * len(NODES))
+            self.wait_for_servers(lab, 2 * len(lab.nodes))
             self.wait_for_health(lab)
 
     def mount(self, lab: Hardware, host: int) -> None:
         home = lab.top / f"h{host}"
         config = home / "client" if (home / "client").exists() else home
         options = f"config={config},run_dir={lab.top}/run{host}"
-        if self.mount_option:
-            options += f",{self.mount_option}"
         source = f"{address(1)}:/"
-        try:
-            lab.run_on(host, self.program, "mount", source, lab.mount_point(host), "-o", options)
-        except LabError as error:
-            if f'mount option "{self.mount_option}" is unknown' in str(error):
-                raise OptionRefusedError(f"this program lacks {self.mount_option}") from None
-            raise
+        lab.run_on(host, self.program, "mount", source, lab.mount_point(host), "-o", options)
+        if len(lab.nodes) == 6:
+            self.admin(lab, 1, "volume", "set", lab.mount_point(host), "--data", 4, "--parity", 2)
 
     def replace_disk(self, lab: Hardware, node: int) -> None:
         """Makes a node's disk fail, and adds the spare disk in its place."""
@@ -132,7 +122,7 @@ class Moosefs(System):
         config = self.configure(lab.top / "master", EXPORTS_FILENAME=exports)
         shutil.copy("/var/lib/mfs/metadata.mfs.empty", config.with_name("metadata.mfs"))
         lab.spawn(1, "mfsmaster", "-f", "-c", config, "start")
-        for node in NODES:
+        for node in lab.nodes:
             disk_list = lab.top / f"hdd{node}"
             disk_list.write_text(f"{lab.disks[node].path}\n")
             config = self.configure(
@@ -143,7 +133,8 @@ class Moosefs(System):
             )
             lab.spawn(node, "mfschunkserver", "-f", "-c", config, "start")
         listing = ["mfscli", "-H", address(1), "-SCS", "-ns", "|"]
-        wait_until("MooseFS is up", lambda: lab.run_on(1, *listing).count(SUBNET) >= len(NODES))
+        count = len(lab.nodes)
+        wait_until("MooseFS is up", lambda: lab.run_on(1, *listing).count(SUBNET) >= count)
         time.sleep(5)
 
     def mount(self, lab: Hardware, host: int) -> None:
@@ -154,7 +145,7 @@ class Moosefs(System):
 
 
 class Gluster(System):
-    """GlusterFS with a dispersed 2+1 volume."""
+    """GlusterFS with a dispersed volume: 2+1, or 4+2 on six nodes."""
 
     packages = ("glusterfs-server",)
 
@@ -163,7 +154,7 @@ class Gluster(System):
         retry(lambda: lab.run_on(1, "gluster", "--mode=script", socket, *words))
 
     def start(self, lab: Hardware) -> None:
-        for node in NODES:
+        for node in lab.nodes:
             home = lab.top / f"g{node}"
             home.mkdir()
             options = {
@@ -181,10 +172,11 @@ class Gluster(System):
             lines = "".join(f"option {name} {value}\n" for name, value in options.items())
             (home / "vol").write_text(f"volume management\ntype mgmt/glusterd\n{lines}end-volume\n")
             lab.spawn(node, "glusterd", "-N", "-f", home / "vol", "-l", home / "glusterd.log")
-        for node in NODES[1:]:
+        for node in lab.nodes[1:]:
             self.admin(lab, "peer", "probe", address(node))
-        bricks = [f"{address(node)}:{lab.disks[node].path}/b" for node in NODES]
-        self.admin(lab, "volume", "create", "v", "disperse", 3, "redundancy", 1, *bricks, "force")
+        bricks = [f"{address(node)}:{lab.disks[node].path}/b" for node in lab.nodes]
+        width = ["disperse", len(bricks), "redundancy", len(bricks) // 3]
+        self.admin(lab, "volume", "create", "v", *width, *bricks, "force")
         self.admin(lab, "volume", "start", "v")
         time.sleep(3)
 

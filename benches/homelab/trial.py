@@ -19,7 +19,7 @@ from bench import Bench
 from commands import LabError
 from hardware import Hardware
 from report import progress
-from systems import OptionRefusedError, System
+from systems import System
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -32,11 +32,12 @@ class Trial:
     steps: Sequence[Callable[[Bench], None]]
     mbit: int
     prefix: str = ""
+    nodes: int = 3
 
     def run(self, store: Callable[[str, float], None]) -> bool:
         """Passes each figure to `store`, and returns whether all steps succeeded."""
         with stop_signals(signal.SIG_BLOCK), ExitStack() as cleanup:
-            lab = Hardware(self.mbit, cleanup)
+            lab = Hardware(self.nodes, self.mbit, cleanup)
             figures = lab.top / "figures"
             figures.touch()
             child = multiprocessing.get_context("fork").Process(
@@ -71,8 +72,6 @@ class Trial:
             bench = Bench(lab, self.system, store)
             for step in self.steps:
                 step(bench)
-        except OptionRefusedError as error:
-            progress(f"  skipped: {error}")
         except LabError as error:
             sys.exit(f"  FAILED: {error}")
 
