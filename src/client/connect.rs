@@ -495,6 +495,24 @@ async fn handle_notices(
                     grants.recall(inos.into_iter().map(|ino| (ino, files.find(ino))).collect());
                 }
             }
+            Notice::Glimpse { glimpse, inos } => {
+                let (mut streams, mut others) = (Vec::new(), Vec::new());
+                for (ino, file) in inos.into_iter().map(|ino| (ino, files.find(ino))) {
+                    match file.as_ref().and_then(|it| it.state().growth(&session.grant_term()?)) {
+                        Some(growth) => streams.push(growth),
+                        None => others.push((ino, file)),
+                    }
+                }
+                if !others.is_empty() {
+                    grants.recall(others);
+                }
+                if !streams.is_empty() {
+                    let report =
+                        Request::Glimpsed { session: session.id(), glimpse, files: streams };
+                    let session = Arc::clone(session);
+                    task::spawn(async move { session.tell(&report).await });
+                }
+            }
             Notice::Invalidate { stamp, inos } => {
                 session.leases.recalled(inos, stamp, files, session.monotonic());
             }

@@ -75,7 +75,7 @@ impl Filesystem for Adapter {
             if handle.is_some() {
                 my.fs.when_skipped_pages_dropped(ino).await;
             }
-            answer!(reply, my.fs.getattr(ino).await, |attr| {
+            answer!(reply, my.fs.stat(ino).await, |attr| {
                 // The kernel passes a handle for a `read` or a seek, which use its cached size.
                 match handle {
                     Some(_) => my.tell_end(&attr).await,
@@ -97,7 +97,7 @@ impl Filesystem for Adapter {
     ) {
         let (ino, thread) = (self.ino(node), by.pid());
         self.inspect(node, by, reply, move |my, reply| async move {
-            answer!(reply, my.fs.getattr(ino).await, |attr| {
+            answer!(reply, my.fs.stat(ino).await, |attr| {
                 my.tell_growth(&attr, thread).await;
                 let told = my.nodes.attr(&attr);
                 my.known.may_have(&told);

@@ -71,6 +71,13 @@ pub fn may_be_killed() -> bool {
     false
 }
 
+/// Returns data that was kept in memory. The simulator may flip its last bit.
+#[inline]
+pub fn remembered(data: bytes::Bytes) -> bytes::Bytes {
+    simulated!(process => process.machine.hardware.lock().remembered(data));
+    data
+}
+
 /// Returns `usual`, or `small` in a simulation that shrinks sizes to make rare paths common.
 pub fn knob<T>(usual: T, small: T) -> T {
     if has_small_sizes() { small } else { usual }

@@ -14,6 +14,7 @@
 //! * `drive` reports the drive's model and serial number.
 //! * `service` answers calls on thread pools (`workers`), for callers that have tickets
 //!   (`admission`). Its `scheduler` lets small puts overtake large ones.
+//! * `deriver` computes a new stripe's parity from its data shards, to spare the writer's link.
 //! * `reaper` deletes shards in the background, and `scrub` looks for shards that the disk has
 //!   lost.
 //! * `watchdog` notices a failing or dead disk, and `errands` keeps heartbeats from waiting for it.
@@ -31,6 +32,7 @@
 
 mod admission;
 pub mod backup;
+mod deriver;
 mod drive;
 mod errands;
 mod inspect;

@@ -17,11 +17,11 @@ pub(super) static DAMAGED: Counter = Counter::new();
 /// Returns the request's index in `KINDS`, or `None` for cheap requests, which are not timed.
 pub(super) fn kind(request: &Request) -> Option<usize> {
     match request {
-        Request::Put(_) => Some(0),
+        Request::Put(_) | Request::PutSource(..) | Request::Derive(_) => Some(0),
         Request::Get { .. } => Some(1),
         Request::Image { .. } => Some(2),
         Request::Verify { .. } => Some(3),
-        Request::Admit(_) | Request::Ping | Request::Recovery(_) => None,
+        Request::Admit(_) | Request::Fetch(..) | Request::Ping | Request::Recovery(_) => None,
     }
 }
 

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::backup::{self, reporter::Reporter};
+use super::deriver::Deriver;
 use super::drive;
 use super::member::{self, MemberTask};
 use super::reaper::Reaper;
@@ -119,6 +120,7 @@ pub async fn run(
         clock,
         standing: Default::default(),
         admission: Default::default(),
+        deriver: Deriver::new(config.says_goodbye),
         throttle: Arc::new(throttle),
         scrubbed: Default::default(),
         unlisted: Default::default(),
@@ -199,6 +201,7 @@ async fn stay_member(
         ended = task.run(links, ready, shutdown) => ended,
         () = renewal.keep(|| known.addresses()) => Ok(()),
         () = backup => Ok(()),
+        never = shared.deriver.connect(&shared, &known) => match never {},
         () = drive::report_until_removed(drive, &shared, &known) => Err(JoinError::Removed),
     }
 }

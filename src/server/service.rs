@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::membership::Standing;
 use super::metrics;
 use super::scheduler::Scheduler;
 use super::served::Call;
@@ -95,14 +94,19 @@ impl Service {
                 admission.admit(asker.connection, asker.identity, &tickets, now)?;
                 Response::Admitted
             }
-            Request::Put(id) => {
-                // Take the epoch before writing. If the server registers again meanwhile, the older
-                // epoch is the safe one to report.
-                let standing = self.shared.may_put().ok_or(Refusal::NoLeader)?;
-                let holder = self.check(asker, Operation::Write, id.stripe)?;
-                let _call = self.serve(holder);
-                self.put(standing, holder, id, payload).await?
+            Request::Put(id) => self.put(asker, id, async { Ok(payload) }).await?,
+            Request::PutSource(id, secret) => {
+                let stored = self.put(asker, id, async { Ok(payload.clone()) }).await?;
+                self.shared.deriver.keep(id, secret, payload);
+                stored
             }
+            Request::Derive(wanted) => {
+                self.put(asker, wanted.shard, self.shared.deriver.derive(wanted)).await?
+            }
+            Request::Fetch(id, secret) if asker.identity.role == Role::Server => {
+                return Ok((Response::Image, self.shared.deriver.source(id, secret)?));
+            }
+            Request::Fetch(..) => return Err(Refusal::Forbidden),
             Request::Get { shard, first, count } => {
                 let holder = self.check(asker, Operation::Read, shard.stripe)?;
                 let _call = self.serve(holder);
@@ -165,13 +169,19 @@ impl Service {
         self.shared.admission.check(asker.connection, operation, stripe, now)
     }
 
+    /// Stores a shard. `image` is awaited only if the caller may write it.
     async fn put(
         &self,
-        standing: Standing,
-        holder: SessionId,
+        asker: Asker<'_>,
         id: ShardId,
-        image: Bytes,
+        image: impl Future<Output = Result<Bytes, Refusal>>,
     ) -> Result<Response, Refusal> {
+        // Take the epoch before writing. If the server registers again meanwhile, the older epoch
+        // is the safe one to report.
+        let standing = self.shared.may_put().ok_or(Refusal::NoLeader)?;
+        let holder = self.check(asker, Operation::Write, id.stripe)?;
+        let _call = self.serve(holder);
+        let image = image.await?;
         let _running = self.scheduler.begin(is_small(image.len() as u64)).await;
         let shared = Arc::clone(&self.shared);
         let put = self.writers.run(move || {
@@ -310,14 +320,16 @@ mod tests {
     use super::*;
     use crate::admission::Admission;
     use crate::backup::reporter::Reporter;
-    use crate::membership::Member;
+    use crate::deriver::Deriver;
+    use crate::membership::{Member, Standing};
     use crate::store::Store;
     use crate::throttle::Throttle;
     use okapifs_protocol::codec::shard::build;
     use okapifs_protocol::crypto::{Authority, Credentials};
     use okapifs_protocol::types::{
-        ClusterId, Codec, Epoch, ServerId, SignedTicket, Ticket, TicketKey, Timestamp,
+        ClusterId, Codec, Epoch, ServerId, ShardHash, SignedTicket, Ticket, TicketKey, Timestamp,
     };
+    use okapifs_protocol::wire::shards::{Derive, SourceSecret};
     use okapifs_runtime::clock::Clock;
     use okapifs_runtime::fixtures::{ident, shard};
     use okapifs_runtime::sim::ManualClock;
@@ -353,6 +365,7 @@ mod tests {
             clock,
             standing: RwLock::new(standing),
             admission: Admission::default(),
+            deriver: Deriver::new(false),
             scrubbed: Mutex::default(),
             unlisted: Mutex::default(),
             sharers: Arc::new(|| 1),
@@ -430,6 +443,35 @@ mod tests {
         let verified = ask(&service, verify, Bytes::new()).await;
         let present = Response::Verdicts(vec![Verdict::Present { hash }]);
         assert_eq!(verified, Ok((present, Bytes::new())));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_server_with_the_secret_fetches_a_shard_and_only_briefly() {
+        let (service, (id, image)) = (service(Some(standing())), image());
+        let (secret, identity) = (SourceSecret(5), &Identity { role: Role::Server, ..client() });
+        let fetch = |secret| {
+            let asker = Asker { connection: 2, identity };
+            service.answer(asker, Request::Fetch(id, secret), Bytes::new())
+        };
+        admit(&service, &[ticket(Operation::Write, 5, 6)]).await;
+        ask(&service, Request::PutSource(id, secret), image.clone()).await.unwrap();
+        assert_eq!(fetch(secret).await, Ok((Response::Image, image)));
+        assert_eq!(fetch(SourceSecret(6)).await, Err(Refusal::NotFound));
+        let by_client = ask(&service, Request::Fetch(id, secret), Bytes::new()).await;
+        assert_eq!(by_client, Err(Refusal::Forbidden));
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        assert_eq!(fetch(secret).await, Err(Refusal::NotFound));
+    }
+
+    #[tokio::test]
+    async fn a_derive_needs_a_ticket_and_a_connection() {
+        let (service, (hash, secret)) =
+            (service(Some(standing())), (ShardHash([1; 16]), SourceSecret(5)));
+        let derive = Derive { shard: shard(5), hash, secret, sources: vec![ServerId(8)] };
+        let derive = || ask(&service, Request::Derive(derive.clone()), Bytes::new());
+        assert_eq!(derive().await, Err(Refusal::NoTicket));
+        admit(&service, &[ticket(Operation::Write, 5, 6)]).await;
+        assert_eq!(derive().await, Err(Refusal::Declined));
     }
 
     #[tokio::test]

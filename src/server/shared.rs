@@ -6,6 +6,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::admission::Admission;
 use super::backup::reporter::Reporter;
+use super::deriver::Deriver;
 use super::errands::Errands;
 use super::membership::Standing;
 use super::store::{DiskState, Store};
@@ -27,6 +28,7 @@ pub(super) struct Shared {
     /// `None` until the server is registered.
     pub(super) standing: RwLock<Option<Standing>>,
     pub(super) admission: Admission,
+    pub(super) deriver: Deriver,
     pub(super) throttle: Arc<Throttle>,
     /// The scrubber's results, as reported to the monitors.
     pub(super) scrubbed: Mutex<Scrubbed>,

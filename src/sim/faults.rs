@@ -103,6 +103,8 @@ pub(super) enum Kind {
     Wipe,
     /// Bits flip in a server's shards. Healing does not undo that.
     Rot,
+    /// A server damages the shards that other servers fetch from its memory.
+    BadMemory,
     /// Another program takes all free space on the disk.
     FullDisk,
     /// An administrator drains a server, and undoes that when the fault ends.
@@ -381,6 +383,7 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
             hardware.lock().disks.values().for_each(|disk| disk.limit_inodes(Some(0)));
         }
         Kind::StalledLog => hardware.lock().log_stalls += 1,
+        Kind::BadMemory => hardware.lock().memory_faults += 1,
         Kind::BeforeFlush(fault) => return strike(host, fault.kind()),
         Kind::SlowScan => hardware.lock().scan_delay += SLOW_SCAN_STEP,
         Kind::SpoilCache => {
@@ -440,6 +443,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
         Kind::UnreadablePacks => hardware.lock().disks.values().for_each(SimDisk::mend),
         Kind::NoInodes => hardware.lock().disks.values().for_each(|disk| disk.limit_inodes(None)),
         Kind::StalledLog => hardware.lock().log_stalls -= 1,
+        Kind::BadMemory => hardware.lock().memory_faults -= 1,
         Kind::BeforeFlush(fault) => Box::pin(heal(host, fault.kind(), struck)).await,
         Kind::SlowScan => hardware.lock().scan_delay -= SLOW_SCAN_STEP,
         Kind::LargeCache => set_eviction(host, Eviction::Instant),

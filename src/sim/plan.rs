@@ -26,7 +26,7 @@ use okapifs_protocol::types::Levels;
 use okapifs_runtime::random::Random;
 use okapifs_runtime::sim::SeededRandom;
 use okapifs_runtime::sim::marks::{
-    BORROWS_LOCKS, BUFFERED, DATA_REPLAYED, KEEPS_LOCKS, LOSES_LOCKS, MARKS, MOVES_DOWN,
+    BORROWS_LOCKS, BUFFERED, DATA_REPLAYED, DERIVE, KEEPS_LOCKS, LOSES_LOCKS, MARKS, MOVES_DOWN,
     OLD_REPLIES, PLACED, REBUILT, RECONNECTS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
 };
 use okapifs_runtime::sim::net::Flaw;
@@ -155,7 +155,11 @@ impl Plan {
         let suits_level = |spec: &Spec| held_level.is_none() || !spec.maps_beyond_quota();
         let drawn = repeat_with(|| Spec::new(random)).filter(fits).filter(suits_level);
         let programs = Vec::from_iter(drawn.take(count));
-        let has_small_sizes = random.below(2) == 0;
+        let has_stream = programs.iter().any(|spec| matches!(spec.work, Work::Stream));
+        let has_small_sizes = random.below(2) == 0 || has_stream;
+        if has_stream {
+            faults.extend(weather.spoiled_derives(bound_ms.is_none() && day != 7));
+        }
         // A mount has only 10 s to save its changes before it becomes read-only (docs/access.md).
         let may_stall = bound_ms.is_none() && day != 7;
         for marks in programs.iter().filter_map(Spec::marks) {
@@ -550,6 +554,20 @@ impl Weather<'_> {
     fn absence_while_a_quota_fills(&self) -> Timed {
         let (at_ms, mark) = (self.random.below(2000), Some(BUFFERED.to_owned()));
         Timed { at_ms, mark, lasts_ms: 40_000, fault: Fault::new(Kind::Cut, &[MARKED]) }
+    }
+
+    /// Links between servers fail, and a server damages the shards that others fetch. Neither may
+    /// delay a call. If calls `may_stall`, servers also die or hang in the middle of a derive.
+    fn spoiled_derives(&self, may_stall: bool) -> Vec<Timed> {
+        use Kind::*;
+        let kinds = [Cut, Link(Flaw::LostLargePackets), BadMemory, Kill, Pause];
+        let (random, kinds) = (self.random, &kinds[..if may_stall { 5 } else { 3 }]);
+        let fault = |_| {
+            let timed = self.on_a_server(pick(random, kinds));
+            let fault = Fault { peers: self.shape.all("server"), ..timed.fault };
+            Timed { mark: Some(pick(random, &DERIVE).to_owned()), fault, ..timed }
+        };
+        (0..=random.below(3)).map(fault).collect()
     }
 
     /// An election, a crash or a second outage interrupts the reconnects after these faults.

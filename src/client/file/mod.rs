@@ -46,9 +46,10 @@ use okapifs_protocol::types::{
     Attr, DataVersion, Ino, SessionId, StripePiece, Timestamp, VolumeId,
 };
 use okapifs_protocol::wire::lost_attrs::LostAttrs;
+use okapifs_protocol::wire::metadata::Growth;
 use okapifs_protocol::wire::mutations::HeldAttrs;
 use okapifs_protocol::wire::queries::MapSlice;
-use okapifs_runtime::is_small;
+use okapifs_runtime::{is_small, knob};
 
 #[derive(Debug)]
 pub struct File {
@@ -83,6 +84,7 @@ pub struct FileState {
     pub buffer: WriteBuffer,
     /// When a program last wrote, or set attributes that wait for a commit.
     pub(crate) last_write: Duration,
+    pub(crate) unclosed: Option<Unclosed>,
     /// The growing run was begun by a write that could not wait for the backlog.
     pub(crate) is_unthrottled: bool,
     /// Frozen data that is not yet committed, oldest first.
@@ -107,6 +109,19 @@ pub struct FileState {
     pub(crate) gone: bool,
     pub losses: FileLosses,
     pub(crate) used: Duration,
+}
+
+/// The writes to a file since a program last closed one of its descriptors.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Unclosed {
+    /// When the first of them was made.
+    pub(crate) since: Duration,
+    pub(crate) bytes: u64,
+}
+
+/// A file is *streaming* once this much has been written to it without a close.
+fn stream_bytes_min() -> u64 {
+    knob(4 << 20, 128 << 10)
 }
 
 /// The bytes of a file that are in one frozen stripe.
@@ -258,6 +273,13 @@ impl FileState {
                 bytes += range.end - range.start;
                 is_small(bytes)
             })
+    }
+
+    /// Returns when the stream began, if a program is still streaming into the file.
+    pub(crate) fn streaming_since(&self) -> Option<Duration> {
+        let stream =
+            self.unclosed.filter(|it| self.handles > 0 && it.bytes >= stream_bytes_min())?;
+        (!self.has_little_unsaved(0)).then_some(stream.since)
     }
 
     /// Returns the time at which the oldest uncommitted byte was written.
@@ -507,6 +529,13 @@ impl FileState {
             attr.md5 = None;
         }
         Some(attr)
+    }
+
+    /// Returns the answer to a glimpse, if a stream is all that the monitors lack.
+    pub(crate) fn growth(&self, term: &GrantTerm) -> Option<Growth> {
+        self.streaming_since()?;
+        let is_changing = self.grant.has_dirty_attrs() || self.changing > 0 || self.cut().is_some();
+        self.overlay(term).filter(|_| self.grant.is_held() && !is_changing).as_ref().map(Growth::of)
     }
 
     fn cut(&self) -> Option<&Cut> {

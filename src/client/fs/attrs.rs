@@ -18,6 +18,7 @@ use crate::journal::{JournaledMap, Row};
 use crate::losses::{Effect, Name};
 use crate::mutex::Mutex;
 use crate::session::change_error::ChangeError;
+use crate::session::queries::Writers;
 use crate::session::unpack;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
 use okapifs_protocol::wire::mutations::{AttrChanges, Op, Reply};
@@ -46,6 +47,19 @@ impl Fs {
     /// Returns the attributes of an inode.
     pub async fn getattr(&self, ino: Ino) -> Result<Attr, Errno> {
         self.or_last_seen(ino, &self.root_seen.attr, self.attr(ino)).await
+    }
+
+    /// Like [`Self::getattr`], for a program's `stat`. Another mount's stream may go on meanwhile, so
+    /// the size may count bytes that are not durable, and the data version may lag behind it.
+    pub async fn stat(&self, ino: Ino) -> Result<Attr, Errno> {
+        self.or_last_seen(ino, &self.root_seen.attr, self.attr_with(self.writers_of(ino), ino))
+            .await
+    }
+
+    /// Allows a glimpse unless the file is open here.
+    pub(super) fn writers_of(&self, ino: Ino) -> Writers {
+        let is_open = self.files.find(ino).is_some_and(|file| file.state().handles > 0);
+        if is_open { Writers::Recall } else { Writers::Glimpse }
     }
 
     /// Returns the space usage of the volume that contains an inode.
@@ -91,13 +105,19 @@ impl Fs {
     }
 
     pub(super) async fn attr(&self, ino: Ino) -> Result<Attr, Errno> {
+        self.attr_with(Writers::Recall, ino).await
+    }
+
+    async fn attr_with(&self, writers: Writers, ino: Ino) -> Result<Attr, Errno> {
         if let Some(file) = self.files.find(ino)
             && let Some(attr) = self.granted_attr(&file).await
         {
             return Ok(attr);
         }
         let session = self.session.id();
-        match unpack!(Answer::Attr, self.session.query_cached(Query::Attr { ino }).await) {
+        let answer = self.session.query_cached_with(writers, Query::Attr { ino }).await;
+        match unpack!(Answer::Attr, answer) {
+            Ok(attr) if writers == Writers::Glimpse => self.freshen_glimpsed(attr, session).await,
             Ok(attr) => self.freshen(attr, session).await,
             Err(Errno::Stale) => self.last_of(ino).await.ok_or(Errno::Stale),
             Err(errno) => Err(errno),
@@ -187,6 +207,19 @@ impl Fs {
             // The reply predates one of our commits, or its session has ended.
             let asked = self.session.query(Query::Attr { ino: attr.ino }).await;
             (attr, told_in) = (unpack!(Answer::Attr, asked)?, session);
+        }
+    }
+
+    /// Like [`Self::freshen`], for attributes that may come from a glimpse. If the file turns out to
+    /// be open here, its writer must save it after all.
+    pub(super) async fn freshen_glimpsed(
+        &self,
+        attr: Attr,
+        told_in: SessionId,
+    ) -> Result<Attr, Errno> {
+        match self.writers_of(attr.ino) {
+            Writers::Glimpse => self.freshen(attr, told_in).await,
+            Writers::Recall => Box::pin(self.attr(attr.ino)).await,
         }
     }
 

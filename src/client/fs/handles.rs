@@ -19,6 +19,13 @@ use crate::session::unpack;
 use okapifs_protocol::types::{Attr, Errno, Ino, VolumeId};
 use okapifs_protocol::wire::queries::{Answer, Query};
 
+/// Whether a sync waits for the files that programs are still streaming into.
+#[derive(Clone, Copy)]
+enum Streams {
+    Included,
+    Skipped,
+}
+
 impl Fs {
     /// Opens a regular file.
     pub async fn open(&self, ino: Ino, open: OpenMode) -> Result<Handle, Errno> {
@@ -186,6 +193,7 @@ impl Fs {
         let open = self.files.handle(handle)?;
         if open.mode.write {
             open.file.when_merged().await;
+            open.file.change().unclosed = None;
         }
         // A file without a name can never be read again, so it need not be durable.
         if durable && !open.file.state().gone {
@@ -365,20 +373,31 @@ impl Fs {
 
     /// Waits until everything that this mount has buffered is durable.
     pub async fn sync_all(&self) -> Result<(), Errno> {
-        let synced = self.commit_all().await.and(self.session.await_copy().await);
+        self.sync(Streams::Included).await
+    }
+
+    async fn sync(&self, streams: Streams) -> Result<(), Errno> {
+        let synced = self.commit(streams).await.and(self.session.await_copy().await);
         self.journal().note_if_saved();
         synced
     }
 
     /// Waits until the cluster has everything that this mount has buffered.
     pub async fn commit_all(&self) -> Result<(), Errno> {
+        self.commit(Streams::Included).await
+    }
+
+    async fn commit(&self, streams: Streams) -> Result<(), Errno> {
         drop(self.session.requests.wait_for_turn().await);
         let failures = |file: &Arc<File>| file.state().losses.count();
         let files = self.files.all();
         let before: Vec<u64> = files.iter().map(failures).collect();
         let losses = self.session.losses().count();
         self.files.when_merged().await;
-        self.flusher.flush_all(&files).await;
+        match streams {
+            Streams::Included => self.flusher.flush_all(&files).await,
+            Streams::Skipped => self.flusher.flush_all_but_streams(&files).await,
+        }
         self.save_all_deferred(losses).await?;
         let failed = files.iter().zip(before).any(|(file, before)| failures(file) > before);
         if failed { Err(Errno::Io) } else { Ok(()) }
@@ -392,8 +411,9 @@ impl Fs {
         if self.session.losses().has_lost_since(losses) { Err(Errno::Io) } else { Ok(()) }
     }
 
-    /// [`Self::sync_all`], which also fails once if a replay has lost a name in that directory, or
-    /// anything that no call has reported yet. It always fails on a revoked mount.
+    /// Like [`Self::sync_all`], but does not wait for a copy that is still running. It also fails once
+    /// if a replay has lost a name in that directory, or anything that no call has reported yet. It
+    /// always fails on a revoked mount.
     ///
     /// With the mount option `fsync_dir=names`, it saves only the deferred operations.
     pub async fn sync_directory(&self, dir: Ino) -> Result<(), Errno> {
@@ -402,7 +422,7 @@ impl Fs {
             let losses = self.session.losses().count();
             self.save_all_deferred(losses).await.and(self.session.await_copy().await)
         } else {
-            self.sync_all().await
+            self.sync(Streams::Skipped).await
         };
         if self.session.is_revoked() {
             return Err(Errno::Io);
@@ -450,7 +470,8 @@ impl Fs {
     pub(super) async fn pin(&self, file: &Arc<File>) -> Result<(), Errno> {
         let generation = self.files.generation();
         file.change().pin.requested = Some(generation);
-        let answer = self.session.query(Query::Open { ino: file.ino, generation }).await;
+        let open = Query::Open { ino: file.ino, generation };
+        let answer = self.session.query_with(self.writers_of(file.ino), open).await;
         let mut state = file.change();
         // Leave it set if another open has sent its own request meanwhile.
         state.pin.requested.take_if(|asked| *asked == generation);

@@ -10,6 +10,7 @@ use crate::locks::wal::Database;
 use crate::losses::{Effect, Name};
 use crate::rider::Rider;
 use crate::session::change_error::ChangeError;
+use crate::session::queries::Writers;
 use crate::session::{unpack, wrong_reply};
 use okapifs_protocol::types::limits::NAME_MAX;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId};
@@ -40,7 +41,7 @@ impl Fs {
             self.list_ahead(parent).await;
         }
         let mut session = self.session.id();
-        let mut answer = self.session.query_cached(lookup).await;
+        let mut answer = self.session.query_cached_with(Writers::Glimpse, lookup).await;
         loop {
             let found = match self.found_in(parent, unpack!(Answer::Attr, answer)).await {
                 Err(Errno::NotFound) if self.is_snapdir(name) && !parent.is_past() => {
@@ -51,7 +52,7 @@ impl Fs {
                 }
                 found => found?,
             };
-            match self.freshen(found, session).await {
+            match self.freshen_glimpsed(found, session).await {
                 // The inode was removed after the reply, and another one may have its name now.
                 Err(Errno::Stale) => session = self.session.id(),
                 fresh => return fresh,
@@ -328,7 +329,7 @@ impl Fs {
         for entry in &mut entries {
             if let Some(attr) = entry.attr.take() {
                 // One that was removed meanwhile is listed without attributes.
-                entry.attr = self.freshen(attr, session).await.ok();
+                entry.attr = self.freshen_glimpsed(attr, session).await.ok();
             }
         }
         Ok(Listing { parent, entries, end })
@@ -340,7 +341,7 @@ impl Fs {
             entries.iter_mut().filter(|entry| entry.attr.is_none()).collect();
         for portion in missing.chunks_mut(MUTATIONS_MAX) {
             let queries = portion.iter().map(|entry| Query::Attr { ino: entry.ino }).collect();
-            let answers = self.session.query_all(queries).await;
+            let answers = self.session.query_all(Writers::Glimpse, queries).await;
             for (entry, answer) in portion.iter_mut().zip(answers) {
                 if let Ok(Answer::Attr(attr)) = answer {
                     entry.attr = Some(attr);

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use super::{Fs, Listing};
+use crate::session::queries::Writers;
 use crate::session::{Session, unpack};
 use crate::snapshot_dir::{Shown, SnapshotHold};
 use okapifs_protocol::types::limits::SNAPDIR;
@@ -177,7 +178,12 @@ impl Fs {
         {
             self.save_dirty_attrs(&file).await?;
         }
-        self.session.query_all(queries).await.into_iter().map(|it| self.local_gates(it)).collect()
+        self.session
+            .query_all(Writers::Recall, queries)
+            .await
+            .into_iter()
+            .map(|it| self.local_gates(it))
+            .collect()
     }
 
     fn local_gates(&self, answer: Result<Answer, Errno>) -> Result<Gates, Errno> {
@@ -206,7 +212,7 @@ impl Fs {
         for portion in left.chunks(MUTATIONS_MAX) {
             let shown = portion.iter().map(|(_, snapshot)| Shown::root(dir, snapshot));
             let queries = shown.clone().map(Shown::attr).collect();
-            let answers = self.session.query_all(queries).await;
+            let answers = self.session.query_all(Writers::Recall, queries).await;
             for (((next, snapshot), shown), answer) in portion.iter().zip(shown).zip(answers) {
                 match self.attr_shown(shown, answer) {
                     Ok(attr) => entries.push(DirEntry {

@@ -9,6 +9,7 @@ use super::prepare::{Preparation, prepare};
 use super::{Fs, Handle, Place};
 use crate::content::layers::{Segment, Source};
 use crate::content::{BLOCK64, block_start};
+use crate::file::Unclosed;
 use crate::file::pages::Route;
 use crate::file::{File, FileState};
 use crate::files::OpenFile;
@@ -263,6 +264,13 @@ impl Fs {
         let before = state.buffer.weight();
         state.last_write = self.session.monotonic();
         state.buffer.write(offset, data, state.last_write);
+        // A mapping outlives its descriptors, so its pages never count as a stream.
+        if route.is_some_and(|route| route != Route::WriteBack) {
+            let first = Unclosed { since: state.last_write, bytes: 0 };
+            state.unclosed.get_or_insert(first).bytes += data.len() as u64;
+        } else {
+            state.unclosed = None;
+        }
         state.set_size(size.max(offset + data.len() as u64));
         state.set_mtime(Some(state.next_change(self.session.now())));
         self.session.journal.write(file.ino, state, offset..offset + data.len() as u64);

@@ -376,7 +376,7 @@ impl Rewriter {
         let Load { pieces, .. } = load;
         let hints: Vec<StripePiece> = pieces.iter().map(|moved| moved.piece).collect();
         // Give up if too few servers are up, because other clients need them more.
-        let placing = timeout(PLACE_TIMEOUT, placer.place(volume, tier, &payload, &hints));
+        let placing = timeout(PLACE_TIMEOUT, placer.place(volume, tier, &payload, &hints, None));
         let placed = placing.await.unwrap_or(Err(Errno::Io)).map_err(RewriteError::NotTaken)?;
         let stripe = StripeRecord::clone(&placed.record);
         let id = stripe.id;

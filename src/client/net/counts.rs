@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use super::link::{Get, Monitors, Put, ShardError, Shards};
 use okapifs_protocol::types::{Incarnation, PlacementMap, ServerId};
 use okapifs_protocol::wire::metadata::{Request, Response};
-use okapifs_protocol::wire::shards::ShardId;
+use okapifs_protocol::wire::shards::{Derive, ShardId, SourceSecret};
 use okapifs_runtime::net::rpc::Progress;
 
 #[derive(Default, Debug)]
@@ -63,9 +63,20 @@ impl Monitors for Counted<dyn Monitors> {
 }
 
 impl Shards for Counted<dyn Shards> {
-    fn put(&self, server: ServerId, shard: ShardId, image: Vec<Bytes>) -> Put {
+    fn put(
+        &self,
+        server: ServerId,
+        shard: ShardId,
+        image: Vec<Bytes>,
+        secret: Option<SourceSecret>,
+    ) -> Put {
         self.counts.servers.fetch_add(1, Ordering::Relaxed);
-        self.inner.put(server, shard, image)
+        self.inner.put(server, shard, image, secret)
+    }
+
+    fn derive(&self, server: ServerId, wanted: Derive) -> Put {
+        self.counts.servers.fetch_add(1, Ordering::Relaxed);
+        self.inner.derive(server, wanted)
     }
 
     fn get(&self, server: ServerId, shard: ShardId, first: u32, count: u32) -> Get {

@@ -5,7 +5,7 @@ use futures::future::BoxFuture;
 
 use okapifs_protocol::types::{Epoch, Incarnation, PlacementMap, ServerId, ShardHash};
 use okapifs_protocol::wire::metadata::{Request, Response};
-use okapifs_protocol::wire::shards::{Refusal, ShardId};
+use okapifs_protocol::wire::shards::{Derive, Refusal, ShardId, SourceSecret};
 use okapifs_runtime::net::rpc::Progress;
 
 /// Sends requests to whichever monitor answers.
@@ -38,7 +38,17 @@ pub(crate) type Get = BoxFuture<'static, Result<(Vec<u32>, Bytes), ShardError>>;
 pub trait Shards: Send + Sync + 'static {
     /// Stores a shard; `image` is its head and data. Resolves when the shard would survive a power
     /// cut.
-    fn put(&self, server: ServerId, shard: ShardId, image: Vec<Bytes>) -> Put;
+    /// With a `secret`, other servers can derive the stripe's parity from it.
+    fn put(
+        &self,
+        server: ServerId,
+        shard: ShardId,
+        image: Vec<Bytes>,
+        secret: Option<SourceSecret>,
+    ) -> Put;
+
+    /// Like [`Self::put`], but the server computes the shard.
+    fn derive(&self, server: ServerId, wanted: Derive) -> Put;
 
     /// Reads `count` blocks, starting at block `first`.
     fn get(&self, server: ServerId, shard: ShardId, first: u32, count: u32) -> Get;

@@ -297,6 +297,7 @@ impl MonitorLink {
             | Request::RenameAfter { .. }
             | Request::Chain { .. }
             | Request::AwaitCopy
+            | Request::Glimpse { .. }
             | Request::Query { .. } => OPERATION_TIMEOUT,
             _ => CALL_TIMEOUT,
         };

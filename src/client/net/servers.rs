@@ -24,7 +24,7 @@ use okapifs_protocol::crypto::{Credentials, Role};
 use okapifs_protocol::types::limits::BLOCK;
 use okapifs_protocol::types::{Epoch, Incarnation, PlacementMap, ServerId, ServerState};
 use okapifs_protocol::wire;
-use okapifs_protocol::wire::shards::{Refusal, Request, Response, ShardId};
+use okapifs_protocol::wire::shards::{Derive, Refusal, Request, Response, ShardId, SourceSecret};
 use okapifs_runtime::backoff::Backoff;
 use okapifs_runtime::is_small;
 use okapifs_runtime::net::rpc::{CallError, Connection, Progress};
@@ -96,6 +96,17 @@ impl ServerLinks {
         tickets: Arc<Tickets>,
     ) -> Self {
         Self { credentials, monitors, tickets, servers: Mutex::default() }
+    }
+
+    fn store(&self, server: ServerId, request: &Request, image: Vec<Bytes>) -> Put {
+        let call = self.call(server, request, image, PUT_TIMEOUT);
+        async move {
+            match call.await?.0 {
+                Response::Stored { hash, epoch } => Ok((hash, epoch)),
+                _ => Err(ShardError::Damaged),
+            }
+        }
+        .boxed()
     }
 
     fn call(
@@ -227,15 +238,20 @@ impl Server {
 }
 
 impl Shards for ServerLinks {
-    fn put(&self, server: ServerId, shard: ShardId, image: Vec<Bytes>) -> Put {
-        let call = self.call(server, &Request::Put(shard), image, PUT_TIMEOUT);
-        async move {
-            match call.await?.0 {
-                Response::Stored { hash, epoch } => Ok((hash, epoch)),
-                _ => Err(ShardError::Damaged),
-            }
-        }
-        .boxed()
+    fn put(
+        &self,
+        server: ServerId,
+        shard: ShardId,
+        image: Vec<Bytes>,
+        secret: Option<SourceSecret>,
+    ) -> Put {
+        let request =
+            secret.map_or(Request::Put(shard), |secret| Request::PutSource(shard, secret));
+        self.store(server, &request, image)
+    }
+
+    fn derive(&self, server: ServerId, wanted: Derive) -> Put {
+        self.store(server, &Request::Derive(wanted), Vec::new())
     }
 
     fn get(&self, server: ServerId, shard: ShardId, first: u32, count: u32) -> Get {

@@ -13,6 +13,7 @@ use crate::files::Files;
 use crate::fs::Fs;
 use crate::mutex::{Mutex, rank};
 use crate::session::Session;
+use crate::session::queries::Writers;
 use okapifs_protocol::types::limits::INODE_RANGE;
 use okapifs_protocol::types::{FileKind, Ino, SessionId};
 use okapifs_protocol::wire::queries::{Answer, DirEntry, Query};
@@ -106,7 +107,7 @@ async fn fetch_maps(session: &Session, files: &Files, of: impl Iterator<Item = I
     if queries.is_empty() {
         return;
     }
-    for answer in session.query_all(queries).await {
+    for answer in session.query_all(Writers::Recall, queries).await {
         if let Ok(Answer::Map(told)) = answer {
             let file = files.get(told.attr.ino);
             let mut state = file.change();

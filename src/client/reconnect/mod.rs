@@ -35,6 +35,7 @@ use super::mutex::{Mutex, rank};
 use super::session::Session;
 use super::write::flusher::Flusher;
 use crate::losses::Loss;
+use crate::session::queries::Writers;
 use okapifs_protocol::types::SessionId;
 use okapifs_protocol::wire::queries::Query;
 use okapifs_runtime::sometimes;
@@ -110,7 +111,7 @@ impl Reconnector {
             task::spawn(async move {
                 for portion in pins.chunks(PINS_PER_REQUEST) {
                     // A file that is gone fails when a program next uses it.
-                    drop(session.query_all(portion.to_vec()).await);
+                    drop(session.query_all(Writers::Recall, portion.to_vec()).await);
                 }
             });
         }

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::Session;
-use super::queries::Answered;
+use super::queries::{Answered, Writers};
 use okapifs_protocol::crypto::random;
 use okapifs_protocol::crypto::volume::names::NameKey;
 use okapifs_protocol::types::limits::NAME_MAX;
@@ -57,11 +57,15 @@ impl Session {
 
     /// Sends queries with their names encrypted, and decrypts the replies. If the keys may have
     /// changed while a query about names was waiting, it is sent again.
-    pub(super) async fn ask_encrypted(&self, queries: &[Query]) -> Result<Answered, Errno> {
+    pub(super) async fn ask_encrypted(
+        &self,
+        writers: Writers,
+        queries: &[Query],
+    ) -> Result<Answered, Errno> {
         loop {
             let generation = self.key_generation();
             let keys = self.name_keys_of_queries(queries).await?;
-            let mut answered = self.ask_as_stored(keys.encrypt_queries(queries)).await?;
+            let mut answered = self.ask_as_stored(writers, keys.encrypt_queries(queries)).await?;
             if keys.0.is_empty() || self.key_generation() == generation {
                 keys.decrypt_answers(queries, &mut answered.0);
                 return Ok(answered);
@@ -143,7 +147,7 @@ impl Session {
 
     /// Returns an inode's volume, or `None` if the inode no longer exists.
     async fn volume_of(&self, ino: Ino) -> Result<Option<VolumeId>, Errno> {
-        match self.ask_as_stored(vec![Query::Attr { ino }]).await?.0.pop() {
+        match self.ask_as_stored(Writers::Recall, vec![Query::Attr { ino }]).await?.0.pop() {
             Some(Ok(Answer::Attr(attr))) => Ok(Some(attr.volume)),
             Some(Err(Errno::Stale)) => Ok(None),
             other => Err(other.and_then(Result::err).unwrap_or(Errno::Io)),

@@ -22,7 +22,7 @@ pub(crate) mod id_pool;
 mod ids;
 mod keys;
 mod purge;
-mod queries;
+pub(crate) mod queries;
 mod renewals;
 mod settings;
 pub(crate) mod slots;

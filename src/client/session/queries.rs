@@ -10,6 +10,7 @@
 
 use super::{Session, unexpected, unpack};
 use crate::leases::Asking;
+use okapifs_protocol::types::level::GLIMPSE_LEVEL;
 use okapifs_protocol::types::{Attr, Errno, Ino};
 use okapifs_protocol::wire::admin;
 use okapifs_protocol::wire::leases::Leased;
@@ -19,6 +20,16 @@ use okapifs_protocol::wire::queries::{Answer, Query, SnapshotEntry};
 
 /// The replies to queries, their leases, and the directories that the monitors mark as common.
 pub(super) type Answered = (Vec<Result<Answer, Errno>>, Leased, Vec<Ino>);
+
+/// How a query deals with another mount that is streaming into one of its files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Writers {
+    /// That mount saves the file and returns its grant.
+    Recall,
+    /// That mount only reports the size and the times, which no lease covers. This is for files that
+    /// are not open here, because the reported bytes may never become durable.
+    Glimpse,
+}
 
 impl Session {
     /// Returns an inode's attributes if they are cached.
@@ -41,20 +52,35 @@ impl Session {
 
     /// Answers a query from the cache if possible, and otherwise asks the monitors.
     pub(crate) async fn query_cached(&self, query: Query) -> Result<Answer, Errno> {
+        self.query_cached_with(Writers::Recall, query).await
+    }
+
+    pub(crate) async fn query_cached_with(
+        &self,
+        writers: Writers,
+        query: Query,
+    ) -> Result<Answer, Errno> {
         self.wait_out_lapse(&query).await;
         match self.cached(&query) {
             Some(answer) => answer,
-            None => self.query(query).await,
+            None => self.query_with(writers, query).await,
         }
     }
 
     pub async fn query(&self, query: Query) -> Result<Answer, Errno> {
-        let mut answers = self.query_all(vec![query]).await;
-        answers.pop().unwrap_or(Err(Errno::Io))
+        self.query_with(Writers::Recall, query).await
+    }
+
+    pub(crate) async fn query_with(&self, writers: Writers, query: Query) -> Result<Answer, Errno> {
+        self.query_all(writers, vec![query]).await.pop().unwrap_or(Err(Errno::Io))
     }
 
     /// Sends several queries in one request, and returns their replies in order.
-    pub(crate) async fn query_all(&self, mut queries: Vec<Query>) -> Vec<Result<Answer, Errno>> {
+    pub(crate) async fn query_all(
+        &self,
+        writers: Writers,
+        mut queries: Vec<Query>,
+    ) -> Vec<Result<Answer, Errno>> {
         let shown: Vec<_> = queries.iter_mut().map(|query| self.past.ask(query)).collect();
         // Begin the fill first. A deferred operation is then either saved before the query, or
         // prevents the reply from being cached.
@@ -64,7 +90,7 @@ impl Session {
                 queries.iter().map(|query| deferred.last_before(query)).fold(0, Ord::max)
             })
             .await;
-        let mut answers = self.ask_all(queries, Some(asking)).await;
+        let mut answers = self.ask_all(writers, queries, asking).await;
         for (answer, shown) in answers.iter_mut().zip(shown) {
             if let (Ok(answer), Some(shown)) = (answer, shown) {
                 self.past.answer(shown, answer);
@@ -74,17 +100,16 @@ impl Session {
     }
 
     /// Sends queries without waiting for deferred operations. `asking` caches the replies.
-    pub(crate) async fn ask_all(
+    async fn ask_all(
         &self,
+        writers: Writers,
         queries: Vec<Query>,
-        asking: Option<Asking<'_>>,
+        asking: Asking<'_>,
     ) -> Vec<Result<Answer, Errno>> {
         let asked = async {
-            let (answers, leased, common) = self.ask_encrypted(&queries).await?;
+            let (answers, leased, common) = self.ask_encrypted(writers, &queries).await?;
             let answers = self.id_map().answers(answers);
-            if let Some(asking) = asking {
-                asking.answered(&queries, &answers, (&leased, &common));
-            }
+            asking.answered(&queries, &answers, (&leased, &common));
             Ok(answers)
         };
         asked.await.unwrap_or_else(|errno| vec![Err(errno); queries.len()])
@@ -92,14 +117,21 @@ impl Session {
 
     /// Sends one query that contains no names, and does not cache the reply.
     pub(crate) async fn ask_aside(&self, query: Query) -> Result<Answer, Errno> {
-        self.ask_as_stored(vec![query]).await?.0.pop().unwrap_or(Err(Errno::Io))
+        self.ask_as_stored(Writers::Recall, vec![query]).await?.0.pop().unwrap_or(Err(Errno::Io))
     }
 
     /// Sends queries unchanged.
-    pub(super) async fn ask_as_stored(&self, queries: Vec<Query>) -> Result<Answered, Errno> {
+    pub(super) async fn ask_as_stored(
+        &self,
+        writers: Writers,
+        queries: Vec<Query>,
+    ) -> Result<Answered, Errno> {
         let count = queries.len();
         let mut session = self.id();
-        let mut request = Request::Query { session, queries };
+        let mut request = match writers == Writers::Glimpse && self.has_level(GLIMPSE_LEVEL) {
+            true => Request::Glimpse { session, queries },
+            false => Request::Query { session, queries },
+        };
         loop {
             match self.monitors.call(&request).await.in_full() {
                 Response::CommonAnswers(answers, leased, common) if answers.len() == count => {
@@ -117,7 +149,9 @@ impl Session {
                         return Err(Errno::Stale);
                     }
                     session = self.id();
-                    if let Request::Query { session: asker, .. } = &mut request {
+                    if let Request::Query { session: asker, .. }
+                    | Request::Glimpse { session: asker, .. } = &mut request
+                    {
                         *asker = session;
                     }
                 }

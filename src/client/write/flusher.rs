@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::sync::{Notify, watch};
 
@@ -220,7 +221,10 @@ impl Flusher {
     /// Waits until all earlier writes to the file are committed or lost. A loss is recorded in the
     /// file's state.
     pub(crate) async fn flush(&self, file: &Arc<File>) {
-        let moment = self.session.monotonic();
+        self.flush_until(file, self.session.monotonic()).await;
+    }
+
+    async fn flush_until(&self, file: &Arc<File>, moment: Duration) {
         while !file.state().is_flushed(moment) {
             self.start_flush(file);
             // Retry after a while, because the data to flush may have moved to another list.
@@ -236,6 +240,20 @@ impl Flusher {
                 tokio::time::timeout(FLUSH_RETRY_DELAY, file.when_flushed(moment)).await.ok();
             }
         }
+    }
+
+    /// Like [`Self::flush_all`], but waits only for the start of each stream. Beside a stream, the
+    /// files are flushed singly, because they would otherwise share its stripes.
+    pub(crate) async fn flush_all_but_streams(&self, files: &[Arc<File>]) {
+        let streams = Vec::from_iter(files.iter().map(|file| file.state().streaming_since()));
+        if streams.iter().all(Option::is_none) {
+            return self.flush_all(files).await;
+        }
+        let now = self.session.monotonic();
+        let moments = files.iter().zip(streams).map(|(file, since)| (file, since.unwrap_or(now)));
+        let unsaved = moments.filter(|(file, moment)| !file.state().is_flushed(*moment));
+        let unsaved = Vec::from_iter(unsaved);
+        join_all(unsaved.into_iter().map(|(file, moment)| self.flush_until(file, moment))).await;
     }
 
     /// Withholds dirty blocks for a [`Cut`]. Called with the file's state locked.

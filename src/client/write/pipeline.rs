@@ -1,9 +1,12 @@
 //! The per-volume task that decides which data to freeze, place and commit next. See
 //! [`flusher`](super::flusher).
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join;
+use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 
 use super::commit::{self, Ready, Refused};
@@ -22,6 +25,8 @@ const CONCURRENT_STRIPES_URGENT: usize = 8;
 const CONCURRENT_STRIPES_EXPRESS: usize = 12;
 
 enum Event {
+    /// A stripe needs the link no longer. It may still wait for servers to derive its parity.
+    Sent,
     Placed(Arc<Frozen>, Option<Ready>),
     Answered(Vec<Refused>),
 }
@@ -182,21 +187,38 @@ impl Pipeline {
         let lane = Arc::clone(&self.lane);
         let counted = lane.backlog.lock().place(frozen.bytes, flusher.session.monotonic());
         task::spawn(async move {
-            let pieces = frozen.pieces();
-            let placing =
-                flusher.placer.place(frozen.volume, frozen.tier, &frozen.payload, &pieces);
-            let (placed, md5s) = tokio::join!(placing, frozen.md5s());
-            let has_stalled = placed.as_ref().map_or(true, |placed| placed.has_stalled);
+            let (pieces, sent) = (frozen.pieces(), Notify::new());
+            let may_derive = (counted.fills_link && !frozen.urgent).then_some(&sent);
+            let placing = flusher.placer.place(
+                frozen.volume,
+                frozen.tier,
+                &frozen.payload,
+                &pieces,
+                may_derive,
+            );
+            let mut placing = pin!(join(placing, frozen.md5s()));
+            let done = tokio::select! {
+                done = &mut placing => Some(done),
+                () = sent.notified() => None,
+            };
+            let has_stalled = done
+                .as_ref()
+                .is_some_and(|(placed, _)| placed.as_ref().map_or(true, |it| it.has_stalled));
             lane.backlog.lock().placed(counted, has_stalled, flusher.session.monotonic());
             lane.drained.notify_waiters();
+            // The pipeline ends only with the process.
+            events.send(Event::Sent).ok();
+            let (placed, md5s) = match done {
+                Some(done) => done,
+                None => placing.await,
+            };
             if let Err(errno) = placed {
                 flusher.lose(&frozen, errno).await;
             }
-            let frozen_too = Arc::clone(&frozen);
+            let (frozen_too, pieces) = (Arc::clone(&frozen), pieces.clone());
             let ready =
                 placed.ok().map(|placed| Ready { frozen: frozen_too, placed, pieces, md5s });
-            // The pipeline ends only with the process.
-            events.send(Event::Placed(frozen, ready)).ok();
+            events.send(Event::Placed(Arc::clone(&frozen), ready)).ok();
         });
     }
 
@@ -218,12 +240,11 @@ impl Pipeline {
     fn on(&mut self, event: Event) {
         let now = self.flusher.session.monotonic();
         match event {
+            Event::Sent => self.placing -= 1,
             Event::Placed(frozen, Some(ready)) => {
-                self.placing -= 1;
                 self.queue.ready(frozen.seq, now, ready);
             }
             Event::Placed(frozen, None) => {
-                self.placing -= 1;
                 self.queue.drop_entry(frozen.seq);
                 self.flusher.frozen_done(&frozen);
             }

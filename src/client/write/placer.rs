@@ -8,8 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::Notify;
 
+use super::core::derives::{DERIVE_TIMEOUT, Derives};
 use super::core::full_servers::FullServers;
 use super::core::placement::{self, Choice, Without};
 use super::core::stripe_write::{Cluster, Event, Step, StripeWrite};
@@ -23,14 +26,16 @@ use crate::write::core::full::Full;
 use okapifs_protocol::codec::buffers::Buffer;
 use okapifs_protocol::codec::shard::{self, ShardImage, StripeIdent};
 use okapifs_protocol::crypto::volume::stripe;
+use okapifs_protocol::types::level::DERIVE_LEVEL;
 use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
 use okapifs_protocol::types::timing::DOWN_TIMEOUT;
 use okapifs_protocol::types::{
     Codec, Epoch, Errno, PlacementMap, ServerEntry, ServerId, ServerState, ShardIndex, ShardPlace,
-    StripeId, StripePiece, StripeRecord, VolumeId, Width, scale, sealed,
+    StorageClass, StripeId, StripePiece, StripeRecord, VolumeId, Width, scale, sealed,
 };
 use okapifs_protocol::wire::queries::{Answer, Query};
-use okapifs_protocol::wire::shards::{Refusal, ShardId};
+use okapifs_protocol::wire::shards::{Derive, Refusal, ShardId, SourceSecret};
+use okapifs_runtime::random::{Random, SystemRandom};
 use okapifs_runtime::{is_small, sometimes};
 
 /// How often to check again when there are too few servers.
@@ -62,6 +67,7 @@ pub struct Placer {
     space_timeout: Mutex<Full>,
     /// One for each [`Tier`], because a hard disk is no straggler for being slower than an SSD.
     in_flight: [InFlight; 2],
+    derives: Mutex<Derives>,
     /// The stripes that the new one replaces, if it may use the rebuild reserve.
     compacted: Vec<StripeRecord>,
 }
@@ -76,8 +82,13 @@ pub struct Placed {
     pub(crate) has_stalled: bool,
 }
 
+/// Allows servers to derive a stripe's parity. It is notified when the stripe needs the mount's link
+/// no longer.
+type MayDerive<'a> = Option<&'a Notify>;
+
 #[derive(Clone, Copy)]
-struct Wanted {
+struct Wanted<'a> {
+    may_derive: MayDerive<'a>,
     tier: Tier,
     volume: VolumeId,
     /// The length of the content. Authentication tags do not count towards the width, because a
@@ -93,8 +104,17 @@ impl Placer {
         shards: Arc<dyn Shards>,
         avoided: Arc<Avoided>,
     ) -> Self {
-        let (full, space_timeout, in_flight) = Default::default();
-        Self { session, shards, avoided, full, space_timeout, in_flight, compacted: Vec::new() }
+        let (full, space_timeout, in_flight, derives) = Default::default();
+        Self {
+            session,
+            shards,
+            avoided,
+            full,
+            space_timeout,
+            in_flight,
+            derives,
+            compacted: Vec::new(),
+        }
     }
 
     /// Returns a placer for a janitor's compaction of these stripes. Rather than narrow them, it
@@ -118,11 +138,12 @@ impl Placer {
         tier: Tier,
         payload: &Bytes,
         pieces: &[StripePiece],
+        may_derive: MayDerive<'_>,
     ) -> Result<Placed, Errno> {
         let length = u32::try_from(payload.len()).expect("a stripe's length fits");
         let payload = &self.encrypt(volume, payload).await?;
         let began = self.session.monotonic();
-        let mut wanted = Wanted { tier, volume, length, asked: began };
+        let mut wanted = Wanted { may_derive, tier, volume, length, asked: began };
         let (mut complained, mut was_freeing, mut full_since) = (false, true, None);
         let mut rounds = 0;
         loop {
@@ -254,14 +275,16 @@ impl Placer {
     /// Returns the width that a stripe of `length` bytes would get in this volume now, or `None` if
     /// it cannot be placed.
     pub(crate) fn width(&self, volume: VolumeId, length: u32) -> Option<Width> {
-        let wanted = Wanted { tier: Tier::Main, volume, length, asked: self.session.monotonic() };
+        let asked = self.session.monotonic();
+        let wanted = Wanted { may_derive: None, tier: Tier::Main, volume, length, asked };
         self.choose(wanted, StripeId(0), &[]).placed().map(|(width, _)| width)
     }
 
     /// Returns true if the volume's stripes must wait for servers, or for space on them.
     pub(super) fn lacks_servers(&self, volume: VolumeId) -> bool {
         let asked = self.session.monotonic().saturating_sub(FULL_RETRY_INTERVAL);
-        let wanted = Wanted { tier: Tier::Main, volume, length: STRIPE_BYTES_MAX, asked };
+        let wanted =
+            Wanted { may_derive: None, tier: Tier::Main, volume, length: STRIPE_BYTES_MAX, asked };
         self.choose(wanted, StripeId(0), &[]).placed().is_none()
     }
 
@@ -360,7 +383,7 @@ impl Placer {
     /// caller must choose servers again.
     async fn attempt(
         &self,
-        wanted: Wanted,
+        wanted: Wanted<'_>,
         id: StripeId,
         width: Width,
         servers: &[ServerId],
@@ -375,12 +398,20 @@ impl Placer {
         };
         let images = shard::build(ident, *codec, payload, pieces);
         let cluster = ClusterView { placer: self, wanted, stripe: id };
-        let mut write =
-            StripeWrite::new(usize::from(width.data), servers, self.session.monotonic());
-        let mut puts = FuturesUnordered::new();
-        for (index, &server) in servers.iter().enumerate() {
-            puts.push(self.put(wanted.tier, id, index, server, &images[index]));
+        let (data, began) = (usize::from(width.data), self.session.monotonic());
+        let mut write = StripeWrite::new(data, servers, began);
+        let is_derived = servers.len() > data && self.should_derive(wanted, servers);
+        let secret = is_derived.then(|| SourceSecret(SystemRandom.u128()));
+        if is_derived {
+            write.withhold_parity();
         }
+        let put = |index, server, secret| {
+            self.put(wanted.tier, id, index, server, &images[index], secret)
+        };
+        let sent = if is_derived { &servers[..data] } else { servers };
+        let mut puts: FuturesUnordered<_> =
+            sent.iter().enumerate().map(|(index, server)| put(index, *server, secret)).collect();
+        let mut derives = FuturesUnordered::new();
         let mut placement = self.session.watch_placement();
         let is_hurried = wanted.tier == Tier::Fast && is_small(wanted.length.into());
         let silence_ends = is_hurried.then(|| self.session.monotonic() + FAST_SILENCE_MAX);
@@ -390,6 +421,10 @@ impl Placer {
                 Some((index, server, result)) = puts.next() => {
                     self.outcome(id, index, server, result)
                 }
+                Some((index, server, derived)) = derives.next() => match derived {
+                    Some(epoch) => self.outcome(id, index, server, Ok(epoch)),
+                    None => Event::NotDerived(index),
+                },
                 () = self.sleep_until(write.deadline()) => Event::Tick,
                 () = self.sleep_until(silence_ends) => {
                     let since = self.session.monotonic().saturating_sub(FAST_SILENCE_MAX);
@@ -408,7 +443,20 @@ impl Placer {
                         has_stalled = true;
                         // The first server may still end up storing the shard too.
                         self.session.ids.mark_garbage(id);
-                        puts.push(self.put(wanted.tier, id, index, server, &images[index]));
+                        puts.push(put(index, server, None));
+                    }
+                    Step::Release(index, server) => puts.push(put(index, server, None)),
+                    Step::Derive(index, server) => {
+                        wanted.may_derive.inspect(|sent| sent.notify_one());
+                        let derive = Derive {
+                            shard: ShardId { stripe: id, index: shard_index(index) },
+                            hash: images[index].hash,
+                            secret: secret.expect("only a derived stripe withholds parity"),
+                            sources: sent.to_vec(),
+                        };
+                        derives.push(
+                            self.derive(server, derive, began).map(move |it| (index, server, it)),
+                        );
                     }
                     Step::Avoid(server) => {
                         self.avoided.add(server, &self.session.placement());
@@ -431,6 +479,40 @@ impl Placer {
         }
     }
 
+    /// A server on this machine would send its shard over the same link, which saves nothing. A lent
+    /// server neither derives, nor has a link to spare.
+    fn should_derive(&self, wanted: Wanted<'_>, servers: &[ServerId]) -> bool {
+        let map = self.session.placement();
+        let is_lent = |it: &ServerEntry| it.class == StorageClass::LENT && servers.contains(&it.id);
+        wanted.may_derive.is_some()
+            && wanted.tier == Tier::Main
+            && self.session.has_level(DERIVE_LEVEL)
+            && !servers.iter().any(|server| self.shards.is_local(*server))
+            && !map.servers.iter().any(is_lent)
+            && self.derives.lock().are_wanted(self.session.monotonic())
+    }
+
+    /// Returns the server's epoch if it has derived a shard of the stripe that was begun at `began`.
+    async fn derive(&self, server: ServerId, wanted: Derive, began: Duration) -> Option<Epoch> {
+        sometimes!("a derive is sent");
+        let (asked, expected) = (self.session.monotonic(), wanted.hash);
+        let answer = tokio::time::timeout(DERIVE_TIMEOUT, self.shards.derive(server, wanted)).await;
+        let now = self.session.monotonic();
+        match answer.unwrap_or(Err(ShardError::Silent)) {
+            Ok((hash, epoch)) if hash == expected => {
+                sometimes!("a shard is derived");
+                self.derives.lock().finished(asked - began, now - asked, now);
+                return Some(epoch);
+            }
+            Err(ShardError::Refused(Refusal::Declined)) => {}
+            failure => {
+                log::debug!("server {server} has not derived a shard: {failure:?}");
+                self.derives.lock().pause(now);
+            }
+        }
+        None
+    }
+
     fn put(
         &self,
         tier: Tier,
@@ -438,11 +520,12 @@ impl Placer {
         index: usize,
         server: ServerId,
         image: &ShardImage,
+        secret: Option<SourceSecret>,
     ) -> impl Future<Output = (usize, ServerId, Result<Epoch, ShardError>)> + use<> {
         let shard = ShardId { stripe, index: shard_index(index) };
         let bytes = std::iter::once(&image.head).chain(&image.data).cloned().collect();
         let expected = image.hash;
-        let put = self.shards.put(server, shard, bytes);
+        let put = self.shards.put(server, shard, bytes, secret);
         let (session, call) = (
             Arc::clone(&self.session),
             self.in_flight[tier as usize].call(server, self.session.monotonic()),
@@ -511,7 +594,7 @@ impl Placer {
 /// for another server can be used as a spare.
 struct ClusterView<'a> {
     placer: &'a Placer,
-    wanted: Wanted,
+    wanted: Wanted<'a>,
     stripe: StripeId,
 }
 

@@ -62,6 +62,16 @@ pub(crate) fn encode(width: Width, payload: &[u8]) -> Vec<Bytes> {
     parity.into_iter().map(Buffer::freeze).collect()
 }
 
+/// Computes parity shard number `which` (from 0) into `parity`, from data shards of its length.
+pub(super) fn encode_one(width: Width, which: usize, data: &[&[u8]], parity: &mut [u8]) {
+    let mut unwanted = vec![[0; STRIP]; usize::from(width.parity) - 1];
+    for (at, wanted) in (0..).step_by(STRIP).zip(parity.chunks_mut(STRIP)) {
+        let mut strip = Vec::from_iter(unwanted.iter_mut().map(|it| &mut it[..wanted.len()]));
+        strip.insert(which, wanted);
+        encode_strip(width, &mut strip, |index, length| &data[index][at..at + length]);
+    }
+}
+
 /// Rebuilds the missing shards in place. `shards` has `width.total()` elements: the same byte range
 /// of each shard, or `None` for a lost one. At least `width.data` must be present.
 ///

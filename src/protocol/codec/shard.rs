@@ -39,6 +39,7 @@ mod tests;
 use bytes::Bytes;
 use ring::digest;
 
+use super::buffers::Buffer;
 use super::fields::{u32_at, u64_at};
 use super::{checksum, erasure};
 use crate::types::limits::{BLOCK, STRIPE_BYTES_MAX, STRIPE_PIECES_MAX};
@@ -202,6 +203,25 @@ pub fn build(
             ShardImage { hash, head, data }
         })
         .collect()
+}
+
+/// Computes the image of parity shard `index` from the images of all data shards, in their order.
+/// Returns `None` unless the result has this hash.
+pub fn derive(index: ShardIndex, hash: ShardHash, sources: &[Bytes]) -> Option<Bytes> {
+    let Head { header, codec, pieces, .. } = Head::parse(sources.first()?).ok()?;
+    let (width, start) = (header.ident.width, header.head_bytes() as usize);
+    let which = index.0.checked_sub(width.data).filter(|which| *which < width.parity)?;
+    let length = header.image_bytes() as usize;
+    if sources.len() != usize::from(width.data) || sources.iter().any(|it| it.len() != length) {
+        return None;
+    }
+    let data = Vec::from_iter(sources.iter().map(|image| &image[start..]));
+    let mut image = Buffer::new(length);
+    erasure::encode_one(width, which.into(), &data, &mut image[start..]);
+    let sums = Vec::from_iter(checksum::unbound(&image[start..]));
+    let (head, made) = draw_head(header.ident, codec, index, header.stripe_length, &pieces, &sums);
+    image[..start].copy_from_slice(&head);
+    (made == hash).then(|| image.freeze())
 }
 
 /// Returns the data of every shard, with the parity shards last.

@@ -35,6 +35,10 @@ pub const EVICTED_GRANTS_LEVEL: u32 = 7;
 pub const STOPPAGE_LEVEL: u32 = 7;
 /// A directory can be moved at any depth, and the extended attributes of a file have a total limit.
 pub const LIMITS_LEVEL: u32 = 7;
+/// A server can derive a parity shard from the data shards on other servers.
+pub const DERIVE_LEVEL: u32 = 7;
+/// A query can get a file's size from its writer, who keeps the grant.
+pub const GLIMPSE_LEVEL: u32 = 7;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

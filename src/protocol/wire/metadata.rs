@@ -23,7 +23,7 @@ use super::servers::{
 };
 use super::{admin, backup, recovery, trust};
 use crate::types::{
-    ClientPolicy, ClusterId, DiskRoom, Epoch, Errno, Ino, LeaseStamp, MonitorId, OpSeq,
+    Attr, ClientPolicy, ClusterId, DiskRoom, Epoch, Errno, Ino, LeaseStamp, MonitorId, OpSeq,
     PlacementMap, Program, RoomKind, ServerId, SessionId, SignedNotice, SignedTicket, Slot,
     SlotSeq, Timestamp,
 };
@@ -215,6 +215,35 @@ pub enum Request {
     Succeed { session: SessionId, earlier: SessionId },
     /// Sent every few seconds while there is something to say. Answered by [`Response::Done`].
     MountTroubles { session: SessionId, troubles: MountTroubles },
+    /// A server asks where all servers listen. Answered by [`Response::Servers`].
+    Servers,
+    /// [`Request::Query`] for a caller that will read no data. A mount that is streaming into one of
+    /// the files may keep its grant, and report the file's [`Growth`] instead.
+    Glimpse { session: SessionId, queries: Vec<Query> },
+    /// The answer to [`Notice::Glimpse`], for the files whose grants the mount keeps. Answered by
+    /// [`Response::Done`].
+    Glimpsed { session: SessionId, glimpse: u64, files: Vec<Growth> },
+}
+
+/// The attributes that a file's writer is ahead of the monitors in. They may not be durable yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct Growth {
+    pub ino: Ino,
+    pub size: u64,
+    pub stored: u64,
+    pub mtime: Timestamp,
+    pub ctime: Timestamp,
+}
+
+impl Growth {
+    pub fn of(&Attr { ino, size, stored, mtime, ctime, .. }: &Attr) -> Self {
+        Self { ino, size, stored, mtime, ctime }
+    }
+
+    pub fn apply_to(self, attr: &mut Attr) {
+        (attr.size, attr.stored, attr.md5) = (self.size, self.stored, None);
+        (attr.mtime, attr.ctime) = (self.mtime, attr.ctime.max(self.ctime));
+    }
 }
 
 /// The problems on a mount's machine, which the mount reports for `okapifs status`.
@@ -313,6 +342,8 @@ pub enum Response {
     /// A reply from the only voter, whose disk may be alone in having the changes that it shows. A
     /// call that promises durability must send [`Request::AwaitCopy`] afterwards.
     Uncopied(Box<Self>),
+    /// The `host:port` of each server.
+    Servers(Vec<(ServerId, String)>),
 }
 
 impl Response {
@@ -615,4 +646,7 @@ pub enum Notice {
     Inquiry(Inquiry),
     /// To a mount: report the load of its programs for the next few seconds.
     Count,
+    /// To a mount: [`Notice::Recall`], except for the files that programs are streaming into. Report
+    /// those with [`Request::Glimpsed`] and this number.
+    Glimpse { glimpse: u64, inos: Vec<Ino> },
 }

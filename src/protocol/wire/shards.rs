@@ -52,6 +52,30 @@ pub enum Request {
     Ping,
     /// Answered by [`Response::Recovery`].
     Recovery(recovery::Request),
+    /// [`Request::Put`] for a data shard whose parity will be derived. For a few seconds afterwards,
+    /// the server answers a [`Request::Fetch`] with this secret.
+    PutSource(ShardId, SourceSecret),
+    /// Compute a parity shard and store it durably; needs a ticket to write. Answered like
+    /// [`Request::Put`].
+    Derive(Derive),
+    /// Read a whole shard from memory. Only servers may ask, and they need no ticket. Answered by
+    /// [`Response::Image`].
+    Fetch(ShardId, SourceSecret),
+}
+
+/// A random number with which a mount lets one stripe's parity servers read its data shards.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct SourceSecret(pub u128);
+
+/// See [`Request::Derive`].
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct Derive {
+    pub shard: ShardId,
+    /// The hash that the shard must have.
+    pub hash: ShardHash,
+    pub secret: SourceSecret,
+    /// The server of each data shard, by shard index.
+    pub sources: Vec<ServerId>,
 }
 
 /// A server's reply to a [`Request`].
@@ -123,6 +147,9 @@ pub enum Refusal {
     /// The caller's certificate does not allow it.
     #[error("that certificate does not allow this")]
     Forbidden,
+    /// The server does not derive this shard now, and the caller should put it.
+    #[error("the server does not derive shards at the moment")]
+    Declined,
 }
 
 /// The result of verifying one shard.

@@ -100,8 +100,19 @@ pub struct Hardware {
     pub scan_delay: Duration,
     /// How many faults keep a monitor from writing its Raft log.
     pub log_stalls: u32,
+    /// How many faults damage the shards that a server keeps in memory for derives.
+    pub memory_faults: u32,
     pub clock_ahead: Duration,
     pub work: Option<Work>,
+}
+
+impl Hardware {
+    pub(crate) fn remembered(&self, data: bytes::Bytes) -> bytes::Bytes {
+        match data.split_last() {
+            Some((last, rest)) if self.memory_faults > 0 => [rest, &[last ^ 1]].concat().into(),
+            _ => data,
+        }
+    }
 }
 
 impl Machine {

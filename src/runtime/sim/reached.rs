@@ -31,7 +31,10 @@ impl Reached {
                 let applied = mutations.iter().zip(replies).filter(|(_, reply)| reply.is_ok());
                 applied.for_each(|(mutation, _)| self.add_op(&mutation.op));
             }
-            (Request::Query { queries, .. }, Response::CommonAnswers(answers, ..)) => {
+            (
+                Request::Query { queries, .. } | Request::Glimpse { queries, .. },
+                Response::CommonAnswers(answers, ..),
+            ) => {
                 let answered = queries.iter().zip(answers).filter(|(_, answer)| answer.is_ok());
                 self.requests.extend(answered.map(|(query, _)| variant_name(query)));
             }

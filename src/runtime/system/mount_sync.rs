@@ -1,7 +1,7 @@
 //! Makes an OkapiFS mount save its changes, and asks it whether any were lost.
 //!
-//! A sync of a directory is not enough. With `fsync_dir=names`, it saves no data. It also fails
-//! only once after a loss, and a program that ignores the result may get that failure. So our
+//! A sync of a directory is not enough. It skips running copies, and with `fsync_dir=names` all data.
+//! It also fails only once after a loss, and a program that ignores the result may get that failure. So our
 //! commands also send an ioctl that no other program sends.
 
 use std::fs::File;

@@ -40,6 +40,7 @@ impl Server {
         }
         let authority = Authority::create(CLUSTER, Timestamp::default()).unwrap();
         let shared = Shared {
+            deriver: crate::deriver::Deriver::new(false),
             store,
             reporter: Reporter::new(Arc::new(disk.clone()), CLUSTER),
             credentials: issue(&authority, Role::Server, "s", Timestamp::default()),

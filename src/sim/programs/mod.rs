@@ -8,6 +8,7 @@ mod chmod;
 mod file;
 mod locks;
 mod mapping;
+mod stream;
 mod tree;
 mod unpack;
 
@@ -35,7 +36,7 @@ use okapifs_protocol::wire::mutations::XattrMode;
 use okapifs_protocol::wire::queries::{Answer, Query};
 use okapifs_runtime::random::Random;
 use okapifs_runtime::sim::SeededRandom;
-use okapifs_runtime::sim::marks::{CHMOD_BURST, LOCK_DELEGATION, MERGE};
+use okapifs_runtime::sim::marks::{BUFFERED, CHMOD_BURST, DERIVE, LOCK_DELEGATION, MERGE};
 
 pub(super) const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 pub(super) const READ_WRITE: OpenMode =
@@ -86,6 +87,7 @@ pub(super) enum Work {
     },
     Locks,
     Mapping,
+    Stream,
     /// With `has_acl`, its files inherit an ACL.
     Chmod {
         has_acl: bool,
@@ -100,12 +102,13 @@ pub(super) enum Program<'a> {
     Unpack(unpack::Unpack<'a>),
     Locks(locks::Locks<'a>),
     Mapping(mapping::Mapping<'a>),
+    Stream(stream::Stream<'a>),
     Chmod(chmod::Chmod<'a>),
 }
 
 impl Spec {
     pub(super) fn new(random: &SeededRandom) -> Self {
-        let work = match random.below(10) {
+        let work = match random.below(11) {
             0 | 1 => Work::File {
                 bytes: pick(random, &[2000, 20_000, 20_000, 20_000, 60_000, 200_000, TRANSFER_MAX]),
                 has_one_writer: random.below(3) == 0,
@@ -123,6 +126,7 @@ impl Spec {
                 steps: [&about_half(random, chmod::OPTIONAL), chmod::ALWAYS].concat(),
             },
             8 => Work::Mapping,
+            9 => Work::Stream,
             _ => Work::Archive {
                 steps: [&about_half(random, archive::OPTIONAL), archive::ALWAYS].concat(),
             },
@@ -140,7 +144,7 @@ impl Spec {
         }
         let pause_ms = match work {
             // Each of their steps makes dozens of calls.
-            Work::Locks | Work::Chmod { .. } => 6000,
+            Work::Locks | Work::Chmod { .. } | Work::Stream => 6000,
             Work::File { bytes: ..=20_000, .. } | Work::Tree { .. } | Work::Mapping => {
                 pick(random, &[300, 1000])
             }
@@ -157,6 +161,7 @@ impl Spec {
             Work::Locks => Some(LOCK_DELEGATION),
             Work::Chmod { .. } => Some(CHMOD_BURST),
             Work::Mapping => Some(MERGE),
+            Work::Stream => Some(&[DERIVE[0], DERIVE[2], BUFFERED]),
             _ => None,
         }
     }
@@ -285,6 +290,7 @@ impl<'a> Program<'a> {
                 Self::Unpack(unpack::Unpack::new(history, random, dir, spec.volume, steps).await)
             }
             Work::Locks => Self::Locks(locks::Locks::new(history, random, dir)),
+            Work::Stream => Self::Stream(stream::Stream::new(history, random, dir)),
             Work::Mapping => Self::Mapping(mapping::Mapping::new(history, random, dir).await),
             Work::Chmod { has_acl, steps } => {
                 let chmod = chmod::Chmod::new(history, random, dir, spec.volume, *has_acl, steps);
@@ -301,6 +307,7 @@ impl<'a> Program<'a> {
             Self::Unpack(unpack) => &unpack.history,
             Self::Locks(locks) => &locks.history,
             Self::Mapping(mapping) => &mapping.history,
+            Self::Stream(stream) => &stream.history,
             Self::Chmod(chmod) => &chmod.history,
         }
     }
@@ -312,8 +319,10 @@ impl<'a> Program<'a> {
             Self::Archive(archive) => archive.step(mount).await,
             Self::Unpack(unpack) => unpack.step(mount).await,
             Self::Mapping(mapping) => mapping.step(mount).await,
-            Self::Locks(_) | Self::Chmod(_) if self.history().cluster.only_reads(mount) => {}
+            Self::Locks(_) | Self::Chmod(_) | Self::Stream(_)
+                if self.history().cluster.only_reads(mount) => {}
             Self::Locks(locks) => _ = locks.round(mount).await,
+            Self::Stream(stream) => _ = stream.round(mount).await,
             Self::Chmod(chmod) => _ = chmod.round(mount).await,
         }
     }
@@ -327,6 +336,7 @@ impl<'a> Program<'a> {
             Self::Unpack(unpack) => unpack.finish(mount).await,
             Self::Locks(locks) => locks.finish().await,
             Self::Mapping(mapping) => mapping.finish(mount).await,
+            Self::Stream(stream) => stream.finish(mount).await,
             Self::Chmod(chmod) => chmod.finish(mount).await,
         }
     }
@@ -341,6 +351,7 @@ impl<'a> Program<'a> {
             | Self::Unpack(_)
             | Self::Locks(_)
             | Self::Mapping(_)
+            | Self::Stream(_)
             | Self::Chmod(_) => {}
         }
     }

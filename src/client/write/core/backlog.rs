@@ -1,6 +1,6 @@
 //! Limits a volume's backlog by the time that it takes to drain.
 //!
-//! The *backlog* is the data that is dirty or being placed. A directory's fsync waits for all of
+//! The *backlog* is the data that is dirty or being placed. A sync of the mount waits for all of
 //! it, and so does another machine that looks at a copy. Placed stripes do not count, because one
 //! request commits them all, and because writers should not notice an election.
 //!
@@ -32,6 +32,8 @@ pub(crate) struct Backlog {
     /// An estimate of the bytes that were not allowed to wait. They do not count, or a program that
     /// writes through a mapping would block all others.
     exempt: u64,
+    /// The bytes that are still to be placed of those that a writer has recently waited behind.
+    pressed: u64,
     flow: Flow,
 }
 
@@ -41,6 +43,8 @@ pub(crate) struct Placing {
     bytes: u64,
     /// Only large stripes are measured, because small ones never fill the link.
     transfer: Option<Transfer>,
+    /// The stripe is large, and writers have more data than the link carries.
+    pub(crate) fills_link: bool,
 }
 
 impl Backlog {
@@ -89,6 +93,8 @@ impl Backlog {
         let has_space = !self.is_full();
         if has_space {
             self.allowed = 0;
+        } else if self.flow.window(DRAIN_TIME) > 0 {
+            self.pressed = self.limit();
         }
         has_space
     }
@@ -115,7 +121,9 @@ impl Backlog {
     /// Starts to time a stripe that was counted by [`Self::frozen`].
     pub(crate) fn place(&mut self, bytes: u64, now: Duration) -> Placing {
         let transfer = (bytes >= stripe_bytes_min()).then(|| self.flow.begin(bytes, now));
-        Placing { bytes, transfer }
+        let fills_link = transfer.is_some() && knob(self.pressed > 0, true);
+        self.pressed = self.pressed.saturating_sub(bytes);
+        Placing { bytes, transfer, fills_link }
     }
 
     pub(crate) fn placed(&mut self, stripe: Placing, has_stalled: bool, now: Duration) {

@@ -5,6 +5,7 @@ pub(crate) mod budget;
 pub(crate) mod buffer;
 pub(crate) mod commit_queue;
 pub(crate) mod cut;
+pub(crate) mod derives;
 pub(crate) mod full;
 pub(crate) mod full_servers;
 pub(crate) mod pack;

@@ -1,9 +1,13 @@
 //! The state machine that writes one stripe to its servers, even if some of them fail or hang.
 //!
-//! All shards are sent at once. The stripe counts as placed only when every shard is durable.
+//! All shards are sent at once, except that parity may be *withheld* for its servers to
+//! [derive](super::derives). The stripe counts as placed only when every shard is durable.
 //!
 //! ```text
-//!                 finished                     all finished
+//!   withheld ──────── derived ─────────┐
+//!    │ declined, failed or slow; or    │
+//!    │ a data shard has trouble        │
+//!    ▼            finished             ▼       all finished
 //!   sent ─────────────────────────▶ durable ──────────────────▶ Placed
 //!    │ failed, full, or late while k' of them have finished
 //!    ▼
@@ -25,6 +29,7 @@
 
 use std::time::Duration;
 
+use super::derives::DERIVE_TIMEOUT;
 use crate::net::latency::median;
 use okapifs_protocol::types::{Epoch, ServerId};
 
@@ -41,12 +46,19 @@ pub(crate) enum Event {
     Failed(usize, ServerId),
     /// The server has no space for the shard, but is otherwise healthy.
     Full(usize, ServerId),
+    /// The server has not derived the shard. That says nothing against the server.
+    NotDerived(usize),
     Tick,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
+    /// Send the shard to a spare server.
     Put(usize, ServerId),
+    /// Send a withheld shard after all.
+    Release(usize, ServerId),
+    /// Ask the server to derive a withheld shard, because all data shards are durable.
+    Derive(usize, ServerId),
     Avoid(ServerId),
     /// Abandon this stripe and encode its payload again.
     Narrow,
@@ -91,6 +103,8 @@ struct Try {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum TryState {
+    Withheld,
+    Deriving,
     Sent,
     Late,
     Failed,
@@ -103,6 +117,11 @@ impl StripeWrite {
         let sent = |&server: &ServerId| Try { server, since: now, state: TryState::Sent };
         let shard = |server| Shard { tries: vec![sent(server)], durable: None };
         Self { data, shards: servers.iter().map(shard).collect(), took: Vec::new(), over: false }
+    }
+
+    /// Records that the parity shards have not been sent.
+    pub(crate) fn withhold_parity(&mut self) {
+        self.shards[self.data..].iter_mut().for_each(|it| it.tries[0].state = TryState::Withheld);
     }
 
     /// Handles an event and returns the actions to take. `Narrow` and `Placed` are final.
@@ -118,6 +137,7 @@ impl StripeWrite {
                 steps.push(Step::Avoid(server));
             }
             Event::Full(index, server) => self.mark(index, server, TryState::Failed),
+            Event::NotDerived(index) => steps.extend(self.release(index, TryState::Deriving, now)),
             Event::Tick => {}
         }
         if let Some(placed) = self.placed() {
@@ -127,11 +147,15 @@ impl StripeWrite {
         for index in 0..self.shards.len() {
             self.look_after(index, now, cluster, &mut steps);
         }
+        if !self.over {
+            self.look_after_withheld(now, cluster, &mut steps);
+        }
         steps
     }
 
     pub(crate) fn deadline(&self) -> Option<Duration> {
         let after = self.late_after().map_or(SILENCE_MAX, |(busy, silent)| busy.min(silent));
+        let after = if self.withheld().next().is_some() { DERIVE_TIMEOUT } else { after };
         let open = self.shards.iter().filter(|shard| shard.durable.is_none());
         let sent =
             open.flat_map(|shard| &shard.tries).filter(|a_try| a_try.state == TryState::Sent);
@@ -158,7 +182,8 @@ impl StripeWrite {
             return;
         }
         let late = self.late_tries(index, now, cluster);
-        let waits = self.shards[index].tries.iter().any(|a_try| a_try.state == TryState::Sent);
+        let is_pending = |a_try: &Try| !matches!(a_try.state, TryState::Late | TryState::Failed);
+        let waits = self.shards[index].tries.iter().any(is_pending);
         if waits && late.is_empty() {
             return;
         }
@@ -181,6 +206,49 @@ impl StripeWrite {
             steps.push(Step::Narrow);
             self.over = true;
         }
+    }
+
+    /// Has the withheld shards derived once the data is durable. Sends them if a data shard has
+    /// trouble, because no shard counts as late until enough others have finished.
+    fn look_after_withheld(
+        &mut self,
+        now: Duration,
+        cluster: &impl Cluster,
+        steps: &mut Vec<Step>,
+    ) {
+        let data = &self.shards[..self.data];
+        let has_trouble = |shard: &Shard| {
+            let Try { server, since, state } = shard.tries[0];
+            let is_silent =
+                || now >= since + DERIVE_TIMEOUT && cluster.is_silent(server, now - DERIVE_TIMEOUT);
+            state != TryState::Sent || shard.durable.is_none() && is_silent()
+        };
+        let is_durable = data.iter().all(|shard| shard.durable.is_some());
+        let withheld = Vec::from_iter(self.withheld());
+        if !withheld.is_empty() && data.iter().any(has_trouble) {
+            steps.extend(
+                withheld.iter().filter_map(|at| self.release(*at, TryState::Withheld, now)),
+            );
+        } else if is_durable {
+            for index in withheld {
+                let a_try = &mut self.shards[index].tries[0];
+                (a_try.state, a_try.since) = (TryState::Deriving, now);
+                steps.push(Step::Derive(index, a_try.server));
+            }
+        }
+    }
+
+    fn withheld(&self) -> impl Iterator<Item = usize> {
+        (self.data..self.shards.len())
+            .filter(|at| self.shards[*at].tries[0].state == TryState::Withheld)
+    }
+
+    /// Sends a shard that is still in this state. Its time counts from now, because a derive also
+    /// waits for other servers.
+    fn release(&mut self, index: usize, from: TryState, now: Duration) -> Option<Step> {
+        let a_try = self.shards[index].tries.first_mut().filter(|a_try| a_try.state == from)?;
+        (a_try.state, a_try.since) = (TryState::Sent, now);
+        Some(Step::Release(index, a_try.server))
     }
 
     fn finished(&mut self, index: usize, server: ServerId, epoch: Epoch, now: Duration) {
@@ -295,6 +363,36 @@ mod tests {
         assert_eq!(placing.on(ok(2, 3), ms(11), &cluster), []);
         let places = [1, 2, 3].map(|id| (ServerId(id), Epoch(7))).to_vec();
         assert_eq!(placing.on(ok(1, 2), ms(12), &cluster), [Step::Placed(places)]);
+    }
+
+    #[test]
+    fn withheld_parity_is_derived_and_a_slow_derive_blames_no_server() {
+        let (mut placing, cluster) =
+            (three(), Fake { servers: vec![1, 2, 3, 4], narrow: true, busy: false });
+        placing.withhold_parity();
+        assert_eq!(placing.on(ok(0, 1), ms(10), &cluster), []);
+        assert_eq!(placing.on(ok(1, 2), ms(10), &cluster), [Step::Derive(2, ServerId(3))]);
+        assert_eq!(placing.on(Event::Tick, ms(500), &cluster), []);
+        let steps = placing.on(Event::NotDerived(2), ms(510), &cluster);
+        assert_eq!(steps, [Step::Release(2, ServerId(3))]);
+        assert_eq!(placing.deadline(), Some(ms(760)));
+    }
+
+    #[test]
+    fn withheld_parity_is_sent_if_a_data_server_is_silent_or_fails() {
+        let cluster = Fake { servers: vec![1, 2, 3, 4], narrow: true, busy: false };
+        let [mut silent, mut failing] = [(); 2].map(|()| {
+            let mut placing = StripeWrite::new(2, &[1, 3, 2].map(ServerId), T0);
+            placing.withhold_parity();
+            placing.on(ok(0, 1), ms(10), &cluster);
+            placing
+        });
+        assert_eq!(silent.deadline(), Some(ms(500)));
+        assert_eq!(silent.on(Event::Tick, ms(500), &cluster), [Step::Release(2, ServerId(2))]);
+        assert_eq!(
+            failing.on(Event::Full(1, ServerId(3)), ms(20), &cluster),
+            [Step::Put(1, ServerId(4)), Step::Release(2, ServerId(2))]
+        );
     }
 
     #[test]

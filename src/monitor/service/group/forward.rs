@@ -281,6 +281,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::GiveBack(_)
         | Call::ForgetLocks { .. }
         | Call::LocksLookedAt { .. }
+        | Call::Glimpsed { .. }
         | Call::Register(_)
         | Call::Heartbeat(_)
         | Call::RegisterFast(_)
@@ -293,6 +294,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::OpenHolding { .. }
         | Call::OldReplies { .. }
         | Call::Query { .. }
+        | Call::Glimpse { .. }
         | Call::AwaitLocks { .. }
         | Call::LastLockers { .. }
         | Call::RenameAfter { .. }
@@ -315,6 +317,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::Describe { .. }
         | Call::DescribeDrive { .. }
         | Call::Agents
+        | Call::Servers
         | Call::Readmit(_)
         | Call::MoveServer { .. }
         | Call::Join(_) => false,

@@ -5,6 +5,8 @@ use std::future::Future;
 use std::sync::Arc;
 
 use super::Leadership;
+use super::clients::glimpse::Glimpsed;
+use crate::namespace::query;
 use crate::service::origin::Origin;
 use okapifs_protocol::crypto::{Identity, Role};
 use okapifs_protocol::wire::metadata::{MUTATIONS_MAX, Refusal, Request, Response};
@@ -103,7 +105,18 @@ impl Leadership {
             Request::Query { session, queries } => {
                 self.check_attached(caller, session).await?;
                 check_batch(queries.len())?;
-                while_connected(caller, self.ask_all(session, &queries)).await
+                let glimpsed = Glimpsed::default();
+                while_connected(caller, self.ask_all(session, &queries, &glimpsed)).await
+            }
+            Request::Glimpse { session, queries } => {
+                self.check_attached(caller, session).await?;
+                check_batch(queries.len())?;
+                while_connected(caller, self.glimpse_all(session, &queries)).await
+            }
+            Request::Glimpsed { session, glimpse, files } => {
+                self.check_attached(caller, session).await?;
+                self.take_growth(session, glimpse, files);
+                Ok(Response::Done)
             }
             Request::Unpin { session, pins } => {
                 self.check_attached(caller, session).await?;
@@ -161,6 +174,12 @@ impl Leadership {
             }
             Request::AgentReport(report) => self.agent_report(caller.identity(), report).await,
             Request::Agents => self.agent_addresses().map(Response::Agents),
+            Request::Servers => {
+                let servers = query::servers(&*self.store)?.into_iter();
+                Ok(Response::Servers(
+                    servers.map(|(id, server)| (id, server.info.address)).collect(),
+                ))
+            }
             Request::MoveServer { name, request } => {
                 self.move_server(caller.identity(), name, &request).await
             }
@@ -193,6 +212,7 @@ fn shows_changes(request: &Request) -> bool {
             | Request::Chain { .. }
             | Request::RenameAfter { .. }
             | Request::Query { .. }
+            | Request::Glimpse { .. }
             | Request::OldReplies { .. }
             | Request::Attach(_)
             | Request::Reattach { .. }
@@ -229,6 +249,7 @@ fn authorize(role: Role, request: &Request) -> Result<(), Refusal> {
         | Request::Lending(_)
         | Request::Describe { .. }
         | Request::DescribeDrive { .. }
+        | Request::Servers
         | Request::Backup(_) => role == Role::Server,
         Request::Ping | Request::RenewCertificate { .. } => true,
         Request::AgentHeartbeat(_)

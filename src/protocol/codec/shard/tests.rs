@@ -125,3 +125,24 @@ fn a_dead_mark_leaves_the_header_readable() {
     assert!(header.dead);
     assert_eq!(header.image_bytes(), 8192);
 }
+
+#[test]
+fn a_derived_shard_equals_the_built_one_unless_a_source_is_wrong() {
+    let mut random = Random(12);
+    for (data, parity) in [(1, 2), (2, 1), (4, 2), (3, 3)] {
+        for length in [1, 4097, 200_001] {
+            let payload = Bytes::from(random.bytes(length as usize));
+            let images = build(ident(data, parity), Codec::ReedSolomon, &payload, &pieces(length));
+            let sources = Vec::from_iter(images[..data.into()].iter().map(ShardImage::bytes));
+            for (index, image) in (0..).map(ShardIndex).zip(&images) {
+                let expected = (index.0 >= data).then(|| image.bytes());
+                assert_eq!(derive(index, image.hash, &sources), expected, "{data}+{parity}");
+                let mut damaged = sources[0].to_vec();
+                *damaged.last_mut().unwrap() ^= 1;
+                for wrong in [vec![damaged.into()], vec![sources[0].slice(..4096)], Vec::new()] {
+                    assert_eq!(derive(index, image.hash, &[&wrong, &sources[1..]].concat()), None);
+                }
+            }
+        }
+    }
+}

@@ -260,7 +260,11 @@ async fn the_holder_looks_up_a_committed_file_without_asking(client: &Client<'_>
     let (_, handle) = client.create_in(Ino::ROOT, "held").await;
     client.write(handle, 0, b"content").await;
     client.fs.fsync(handle).await.unwrap();
-    let queries = || client.tap.count(|request| matches!(request, Request::Query { .. }));
+    let queries = || {
+        client
+            .tap
+            .count(|request| matches!(request, Request::Query { .. } | Request::Glimpse { .. }))
+    };
     let before = queries();
     assert_eq!(client.fs.lookup(Ino::ROOT, b"held").await.unwrap().size, 7);
     assert_eq!(queries(), before);
@@ -272,7 +276,7 @@ async fn a_lookup_finds_the_file_that_replaced_the_one_in_its_outdated_reply(cli
     let (old, new) = (other.create_in(dir, "old").await, other.create_in(dir, "new").await);
     join!(other.close(old.0, old.1), other.close(new.0, new.1));
     let reply = client.tap.hold(Stage::Reply, |call| {
-        matches!(call, Request::Query { queries, .. } if matches!(queries[..], [Query::Lookup { .. }]))
+        matches!(call, Request::Glimpse { queries, .. } if matches!(queries[..], [Query::Lookup { .. }]))
     });
     let replace = async {
         let _reply = reply.await;

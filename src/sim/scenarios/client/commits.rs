@@ -45,7 +45,7 @@ impl Client<'_> {
         let frozen = Arc::new(stripe.finish(true).unwrap());
         let (pieces, placer) = (frozen.pieces(), &self.fs.flusher.placer);
         let placed =
-            placer.place(frozen.volume, frozen.tier, &frozen.payload, &pieces).await.unwrap();
+            placer.place(frozen.volume, frozen.tier, &frozen.payload, &pieces, None).await.unwrap();
         Ready { frozen, placed, pieces, md5s: BTreeMap::new() }
     }
 

@@ -1,4 +1,4 @@
-//! Scenarios of a directory's fsync on a mount with `fsync_dir=names`.
+//! Scenarios of a directory's fsync beside a copy, and on a mount with `fsync_dir=names`.
 
 use super::harness::{Client, SERVERS, calm_down, soon, waits};
 use crate::cluster::Shape;
@@ -20,6 +20,37 @@ fn with_fsync_dir_names_a_directory_saves_only_names() {
         Box::pin(Client::with_policy_of(cluster, "mount-1", "saver", a_save_waits_for_no_copy))
             .await;
     });
+}
+
+#[test]
+fn a_directory_waits_for_a_copy_only_once_it_is_closed() {
+    scenario(Shape { mounts: 1, ..Shape::SMALL }, async |cluster| {
+        calm_down(cluster).await;
+        Box::pin(Client::with_policy_of(cluster, "mount-1", "copier", a_running_copy_is_skipped))
+            .await;
+    });
+}
+
+async fn a_running_copy_is_skipped(client: &Client<'_>) {
+    let ((copy, copying), dir) = (client.synced(b"").await, client.make_directory().await);
+    let append = async |mib: u64| client.write(copying, mib << 20, &vec![7; 1 << 20]).await;
+    for mib in 0..5 {
+        append(mib).await;
+    }
+    let (small, handle) = client.create_in(dir, "small").await;
+    client.write(handle, 0, b"unclosed").await;
+    soon(client.fs.sync_directory(dir)).await.unwrap();
+    assert_eq!(client.saved(small).size, 8);
+    client.fs.sync_all().await.unwrap();
+    let outage = async {
+        append(5).await;
+        soon(client.fs.sync_directory(dir)).await.unwrap();
+        client.fs.flush(copying, false).await.unwrap();
+        waits(client.fs.sync_directory(dir)).await;
+    };
+    Fault::new(Kind::Pause, &SERVERS).during(client.cluster, outage).await;
+    client.fs.sync_directory(dir).await.unwrap();
+    assert_eq!(client.saved(copy).size, 6 << 20);
 }
 
 async fn a_lost_name_is_reported(client: &Client<'_>) {

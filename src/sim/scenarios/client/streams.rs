@@ -19,10 +19,10 @@ use okapifs_runtime::sim::run::HOME;
 use okapifs_runtime::sim::world;
 
 const SHAPE: Shape = Shape { mounts: 1, ..Shape::SMALL };
-const MIB: u64 = 1 << 20;
+pub(super) const MIB: u64 = 1 << 20;
 /// The size of the kernel's reads.
 const READ_BYTES: u32 = 512 << 10;
-const OUTGOING: usize = 0;
+pub(super) const OUTGOING: usize = 0;
 const INCOMING: usize = 1;
 
 #[test]
@@ -66,20 +66,20 @@ stories! { some_writes_never_wait_for_the_backlog:
 
 /// The link of the client's machine.
 #[derive(Clone, Copy, Debug)]
-struct Link {
+pub(super) struct Link {
     megabits: u64,
     round_trip_ms: u64,
 }
 
 impl Link {
-    fn plug(megabits: u64, round_trip_ms: u64) -> Self {
+    pub(super) fn plug(megabits: u64, round_trip_ms: u64) -> Self {
         let link = Self { megabits, round_trip_ms };
         let round_trip = Duration::from_millis(link.round_trip_ms);
         world::get().network.lock().set_link(HOME, megabits, round_trip);
         link
     }
 
-    fn carried(self, direction: usize) -> u64 {
+    pub(super) fn carried(self, direction: usize) -> u64 {
         world::get().network.lock().wires[&HOME][direction].carried
     }
 

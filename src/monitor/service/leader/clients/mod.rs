@@ -3,6 +3,7 @@
 mod chain;
 mod delegations;
 mod feed;
+pub(super) mod glimpse;
 mod locks;
 mod mutate;
 mod order;

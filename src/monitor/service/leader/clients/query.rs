@@ -9,6 +9,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use super::glimpse::Glimpsed;
 use super::turn::Turn;
 use crate::namespace::{grants, query};
 use crate::service::leader::{Leadership, State};
@@ -30,13 +31,17 @@ impl Leadership {
         self: &Arc<Self>,
         session: SessionId,
         queries: &[Query],
+        glimpsed: &Glimpsed,
     ) -> Result<Response, Refusal> {
         self.confirm_leadership().await?;
         let mut answers = Vec::with_capacity(queries.len());
         let (mut except, mut common) = (Vec::new(), Vec::new());
         let budget = ANSWERS_BYTES / queries.len().max(1);
         if queries.len() > 1 {
-            self.recall_together(session, queries).await?;
+            // Recall the grants together, so that the queries do not wait for them one by one.
+            let touched = glimpsed.without(self.touched_by_all(session, queries)?);
+            let grants = grants::grants_of(&*self.store, &touched)?;
+            self.wait_for_holders(session, || grants::still_held(&*self.store, &grants)).await?;
         }
         for query in queries {
             if let Some(errno) = self.hidden(session, query)? {
@@ -57,12 +62,13 @@ impl Leadership {
                 | Query::Attr { .. }
                 | Query::GetXattr { .. }
                 | Query::Open { .. } => {
+                    let touched = || Ok(glimpsed.without(touched()?));
                     self.wait_for_present_holders(session, touched).await?;
                 }
                 // A map must not show a part of a later holder's writes.
                 _ => self.wait_for_holders(session, touched).await?,
             }
-            let (answer, unleased, shared) = self.ask(session, query, budget).await?;
+            let (answer, unleased, shared) = self.ask(session, query, budget, glimpsed).await?;
             if let Some(turn) = turn {
                 turn.linger();
             }
@@ -78,21 +84,29 @@ impl Leadership {
         Ok(Response::answers(answers, Leased { stamp: state.leases.now(), except }, common))
     }
 
-    /// Recalls the current grants on all inodes that the queries touch, so that the queries do not
-    /// wait for them one after another.
-    async fn recall_together(&self, session: SessionId, queries: &[Query]) -> Result<(), Refusal> {
+    /// Returns the inodes that the queries touch, as far as the session may make them.
+    pub(super) fn touched_by_all(
+        &self,
+        session: SessionId,
+        queries: &[Query],
+    ) -> Result<Vec<Ino>, Refusal> {
         let mut touched = Vec::new();
         for query in queries {
             if self.hidden(session, query)?.is_none() {
                 touched.extend(grants::touched_by_query(&*self.store, query)?);
             }
         }
-        let grants = grants::grants_of(&*self.store, &touched)?;
-        self.wait_for_holders(session, || grants::still_held(&*self.store, &grants)).await
+        Ok(touched)
     }
 
     /// Answers one query. A map or a listing may take up to `budget` bytes.
-    async fn ask(&self, session: SessionId, query: &Query, budget: usize) -> Result<Told, Refusal> {
+    async fn ask(
+        &self,
+        session: SessionId,
+        query: &Query,
+        budget: usize,
+        glimpsed: &Glimpsed,
+    ) -> Result<Told, Refusal> {
         match query {
             Query::Space { ino } => {
                 Ok((self.space(*ino)?.map(Answer::Space), Vec::new(), Vec::new()))
@@ -124,7 +138,7 @@ impl Leadership {
                     Ok(self.state.lock().pins.pin(session, *ino, *generation).ok())
                 })
                 .await?;
-                let mut told = self.read(session, query, budget)?;
+                let mut told = self.read(session, query, budget, glimpsed)?;
                 // Without a name or this session's `O` record, another session's close frees the file.
                 if matches!(&told.0, Ok(Answer::Map(slice)) if slice.attr.nlink == 0)
                     && !query::is_orphan(&*self.store, session, *ino)?
@@ -140,14 +154,20 @@ impl Leadership {
                 // If the locks are delegated after this, the stored ones were true during the call.
                 self.recall_locks(session, request.ino).await?;
                 self.check_locks(*asker, request).await?;
-                self.read(session, query, budget)
+                self.read(session, query, budget, glimpsed)
             }
-            _ => self.read(session, query, budget),
+            _ => self.read(session, query, budget, glimpsed),
         }
     }
 
     /// Answers from one state: a commit may replace the stripes of a map while it is being read.
-    fn read(&self, session: SessionId, query: &Query, budget: usize) -> Result<Told, Refusal> {
+    fn read(
+        &self,
+        session: SessionId,
+        query: &Query,
+        budget: usize,
+        glimpsed: &Glimpsed,
+    ) -> Result<Told, Refusal> {
         let since = self.state.lock().leases.now();
         let state = self.store.snapshot();
         let mut answer = query::answer_within(&*state, query, budget)?;
@@ -158,6 +178,11 @@ impl Leadership {
             for entry in entries.iter_mut().filter(|entry| held.contains(&entry.ino)) {
                 entry.attr = None;
             }
+        }
+        if let (Query::Lookup { .. } | Query::Attr { .. }, Ok(Answer::Attr(attr))) =
+            (query, &mut answer)
+        {
+            glimpsed.update(&*state, attr)?;
         }
         if answer.is_ok() {
             self.state.lock().snapshot_reads.note(query, self.clock.monotonic());

@@ -9,6 +9,7 @@ pub(crate) mod deletions;
 pub(crate) mod events;
 pub(crate) mod evicted;
 pub(crate) mod giving_way;
+pub(crate) mod glimpses;
 pub(crate) mod grant_queues;
 pub(crate) mod loads;
 pub(crate) mod lock_checks;
@@ -37,6 +38,7 @@ use self::contended::Contended;
 use self::credits::Room;
 use self::deletions::Deletions;
 use self::events::EventLog;
+use self::glimpses::Glimpses;
 use self::grant_queues::GrantQueues;
 use self::loads::Loads;
 use self::lock_checks::LockChecks;
@@ -73,6 +75,7 @@ pub(crate) struct State {
     pub(crate) lock_queues: LockQueues,
     pub(crate) lock_checks: LockChecks,
     pub(crate) grant_queues: GrantQueues,
+    pub(crate) glimpses: Glimpses,
     pub(crate) servers: Servers,
     /// The last result of [`Self::room`].
     room: Option<Room>,
@@ -147,6 +150,7 @@ impl State {
             lock_checks: LockChecks::default(),
             lock_conflicts: Contended::default(),
             grant_queues: GrantQueues::default(),
+            glimpses: Glimpses::new(term),
             servers,
             room: None,
             rebuild: Plan::for_new_leader(event_log.shows_rebalancing()),
