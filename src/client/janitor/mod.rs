@@ -40,7 +40,9 @@ use super::write::core::tier::Tier;
 use super::write::placer::Placer;
 use okapifs_protocol::crypto::Credentials;
 use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
-use okapifs_protocol::types::{Errno, StripeId, StripePiece, StripeRecord, VolumeId, Width};
+use okapifs_protocol::types::{
+    Errno, ServerEntry, ServerState, StripeId, StripePiece, StripeRecord, VolumeId, Width,
+};
 use okapifs_protocol::wire::compaction::{Portion, Relocate, is_worth_the_reserve, live_bytes};
 use okapifs_protocol::wire::metadata::{Attach, ClientInfo, Refusal, Request, Response};
 use okapifs_protocol::wire::mutations::{Op, Reply};
@@ -296,9 +298,13 @@ impl Rewriter {
         portion.is_urgent && portion.stripes.iter().all(is_worth_it)
     }
 
+    /// Returns true if the janitor avoids a server that the leader counts on. A server that is down or
+    /// draining may never answer again, and must not hold up the work for good.
     fn avoids_main_server(&self) -> bool {
         let map = self.session.placement();
-        self.avoided.all(&map).into_iter().any(|server| !map.is_fast(server))
+        let is_needed =
+            |it: &&ServerEntry| !it.is_fast() && it.is_for_data() && it.state != ServerState::Down;
+        map.servers.iter().filter(is_needed).any(|it| self.avoided.contains(it.id, &map))
     }
 
     /// Data stays on the fast servers if all of it is there, and never moves up.

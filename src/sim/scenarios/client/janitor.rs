@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::harness::{Client, SERVERS, content, until};
 use crate::faults::{Fault, Kind};
 use okapifs_client::janitor::{RewriteError, Rewriter};
 use okapifs_client::net::avoided::Avoided;
 use okapifs_monitor::namespace::query;
+use okapifs_protocol::types::timing::DOWN_TIMEOUT;
 use okapifs_protocol::types::{Errno, Ino, VolumeChanges, VolumeId};
 use okapifs_protocol::wire::admin::Request;
 use okapifs_protocol::wire::compaction::Portion;
@@ -21,6 +22,7 @@ stories! { rewritten_data_stays_readable:
     a_grant_holder_reads_a_file_that_was_rewritten,
     the_rewriter_gives_up_on_a_removed_volume,
     a_stripe_is_not_rewritten_without_a_gain,
+    a_dead_server_that_was_avoided_holds_up_no_rewrite,
     an_unreadable_stripe_does_not_keep_its_neighbours_from_being_rewritten,
     a_read_of_rewritten_data_does_not_wait_for_a_hung_server,
     every_version_in_a_snapshot_is_rewritten,
@@ -131,6 +133,19 @@ async fn a_stripe_is_not_rewritten_without_a_gain(client: &Client<'_>) {
         }
     };
     Fault::new(Kind::Pause, &["server-3"]).during(client.cluster, rewrites).await;
+}
+
+async fn a_dead_server_that_was_avoided_holds_up_no_rewrite(client: &Client<'_>) {
+    let ((ino, _), rewriter) = (client.synced(&content(100_000)).await, client.rewriter());
+    let rewrites = async {
+        rewriter.rewrite(Portion { is_urgent: true, ..client.portion(ino) }).await.unwrap();
+        let outcome = rewriter.rewrite(client.portion(ino)).await;
+        assert!(matches!(outcome, Err(RewriteError::Stalled)), "{outcome:?}");
+        sleep(2 * DOWN_TIMEOUT).await;
+        rewriter.rewrite(client.portion(ino)).await.unwrap();
+    };
+    Fault::new(Kind::Pause, &["server-3"]).during(client.cluster, rewrites).await;
+    until(|| client.other().fs.session.placement().servers.iter().all(|it| it.takes_data())).await;
 }
 
 async fn an_unreadable_stripe_does_not_keep_its_neighbours_from_being_rewritten(
