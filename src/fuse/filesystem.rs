@@ -559,7 +559,7 @@ impl Filesystem for Adapter {
         reply.ok();
     }
 
-    /// Makes everything that this mount has buffered durable, unless it has `fsync_dir=names`.
+    /// Saves this mount's changes, with the exceptions of `Fs::sync_directory`.
     /// It does not report earlier losses elsewhere on the mount, because they do not concern the
     /// calling program.
     fn fsyncdir(

@@ -1,10 +1,10 @@
 //! Derives parity shards, so that a mount need not send them over its own link.
 //!
 //! ```text
-//!   mount                data servers               parity server
-//!     │ PutSource, secret ─▶ │ store, keep in memory      │
-//!     │ Derive, secret, hash ───────────────────────────▶ │
-//!     │                      │ ◀────────── Fetch, secret  │ compute, compare the hash, store
+//!   mount                  data servers                 parity server
+//!     │ PutSource, passcode ─▶ │ store, keep in memory        │
+//!     │ Derive, passcode, hash ─────────────────────────────▶ │
+//!     │                        │ ◀────────── Fetch, passcode  │ compute, compare the hash, store
 //! ```
 //!
 //! A derive is only a shortcut. If it is declined, fails or is slow, the mount puts the shard. So
@@ -26,7 +26,7 @@ use okapifs_protocol::codec::shard;
 use okapifs_protocol::crypto::Role;
 use okapifs_protocol::types::limits::DATA_SHARDS_MAX;
 use okapifs_protocol::types::{ServerId, ShardIndex};
-use okapifs_protocol::wire::shards::{Derive, Refusal, Request, Response, ShardId, SourceSecret};
+use okapifs_protocol::wire::shards::{Derive, Passcode, Refusal, Request, Response, ShardId};
 use okapifs_protocol::wire::{decode, encode, metadata};
 use okapifs_runtime::net::monitors::MonitorLinks;
 use okapifs_runtime::net::rpc::Connection;
@@ -45,7 +45,7 @@ const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Deriver {
     /// The shards that other servers may fetch, oldest first.
-    sources: Arc<Mutex<VecDeque<(ShardId, SourceSecret, Bytes)>>>,
+    sources: Arc<Mutex<VecDeque<(ShardId, Passcode, Bytes)>>>,
     permits: Semaphore,
     peers: Mutex<BTreeMap<ServerId, Connection>>,
     /// Notified when a derive lacks a connection.
@@ -61,13 +61,13 @@ impl Deriver {
     }
 
     /// Keeps a data shard for the servers that will derive its stripe's parity.
-    pub(super) fn keep(&self, shard: ShardId, secret: SourceSecret, image: Bytes) {
+    pub(super) fn keep(&self, shard: ShardId, passcode: Passcode, image: Bytes) {
         if self.peers.lock().is_empty() && self.permits.available_permits() > 0 {
             // This server will soon be asked to derive, too.
             self.lacks_peer.notify_one();
         }
         let mut kept = self.sources.lock();
-        kept.push_back((shard, secret, image));
+        kept.push_back((shard, passcode, image));
         while kept.iter().map(|(.., image)| image.len()).sum::<usize>() > SOURCE_BYTES_MAX {
             kept.pop_front();
         }
@@ -78,15 +78,15 @@ impl Deriver {
         });
     }
 
-    pub(super) fn source(&self, shard: ShardId, secret: SourceSecret) -> Result<Bytes, Refusal> {
+    pub(super) fn source(&self, shard: ShardId, passcode: Passcode) -> Result<Bytes, Refusal> {
         let sources = self.sources.lock();
-        let found = sources.iter().find(|kept| (kept.0, kept.1) == (shard, secret));
+        let found = sources.iter().find(|kept| (kept.0, kept.1) == (shard, passcode));
         found.map(|(.., image)| remembered(image.clone())).ok_or(Refusal::NotFound)
     }
 
     /// Returns the image of the wanted shard.
     pub(super) async fn derive(&self, wanted: Derive) -> Result<Bytes, Refusal> {
-        let Derive { shard, hash, secret, sources } = wanted;
+        let Derive { shard, hash, passcode, sources } = wanted;
         if sources.len() > usize::from(DATA_SHARDS_MAX) {
             return Err(Refusal::Malformed);
         }
@@ -98,7 +98,7 @@ impl Deriver {
         };
         sometimes!("a server fetches data shards");
         let fetches = (0..).zip(&peers).map(|(index, peer)| {
-            fetch(peer, Request::Fetch(ShardId { index: ShardIndex(index), ..shard }, secret))
+            fetch(peer, Request::Fetch(ShardId { index: ShardIndex(index), ..shard }, passcode))
         });
         let images = try_join_all(fetches).await?;
         let image = task::blocking(move || shard::derive(shard.index, hash, &images)).await;

@@ -95,16 +95,16 @@ impl Service {
                 Response::Admitted
             }
             Request::Put(id) => self.put(asker, id, async { Ok(payload) }).await?,
-            Request::PutSource(id, secret) => {
+            Request::PutSource(id, passcode) => {
                 let stored = self.put(asker, id, async { Ok(payload.clone()) }).await?;
-                self.shared.deriver.keep(id, secret, payload);
+                self.shared.deriver.keep(id, passcode, payload);
                 stored
             }
             Request::Derive(wanted) => {
                 self.put(asker, wanted.shard, self.shared.deriver.derive(wanted)).await?
             }
-            Request::Fetch(id, secret) if asker.identity.role == Role::Server => {
-                return Ok((Response::Image, self.shared.deriver.source(id, secret)?));
+            Request::Fetch(id, passcode) if asker.identity.role == Role::Server => {
+                return Ok((Response::Image, self.shared.deriver.source(id, passcode)?));
             }
             Request::Fetch(..) => return Err(Refusal::Forbidden),
             Request::Get { shard, first, count } => {
@@ -329,7 +329,7 @@ mod tests {
     use okapifs_protocol::types::{
         ClusterId, Codec, Epoch, ServerId, ShardHash, SignedTicket, Ticket, TicketKey, Timestamp,
     };
-    use okapifs_protocol::wire::shards::{Derive, SourceSecret};
+    use okapifs_protocol::wire::shards::{Derive, Passcode};
     use okapifs_runtime::clock::Clock;
     use okapifs_runtime::fixtures::{ident, shard};
     use okapifs_runtime::sim::ManualClock;
@@ -446,28 +446,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_server_with_the_secret_fetches_a_shard_and_only_briefly() {
+    async fn only_a_server_with_the_passcode_fetches_a_shard_and_only_briefly() {
         let (service, (id, image)) = (service(Some(standing())), image());
-        let (secret, identity) = (SourceSecret(5), &Identity { role: Role::Server, ..client() });
-        let fetch = |secret| {
+        let (passcode, identity) = (Passcode(5), &Identity { role: Role::Server, ..client() });
+        let fetch = |passcode| {
             let asker = Asker { connection: 2, identity };
-            service.answer(asker, Request::Fetch(id, secret), Bytes::new())
+            service.answer(asker, Request::Fetch(id, passcode), Bytes::new())
         };
         admit(&service, &[ticket(Operation::Write, 5, 6)]).await;
-        ask(&service, Request::PutSource(id, secret), image.clone()).await.unwrap();
-        assert_eq!(fetch(secret).await, Ok((Response::Image, image)));
-        assert_eq!(fetch(SourceSecret(6)).await, Err(Refusal::NotFound));
-        let by_client = ask(&service, Request::Fetch(id, secret), Bytes::new()).await;
+        ask(&service, Request::PutSource(id, passcode), image.clone()).await.unwrap();
+        assert_eq!(fetch(passcode).await, Ok((Response::Image, image)));
+        assert_eq!(fetch(Passcode(6)).await, Err(Refusal::NotFound));
+        let by_client = ask(&service, Request::Fetch(id, passcode), Bytes::new()).await;
         assert_eq!(by_client, Err(Refusal::Forbidden));
         tokio::time::sleep(Duration::from_secs(6)).await;
-        assert_eq!(fetch(secret).await, Err(Refusal::NotFound));
+        assert_eq!(fetch(passcode).await, Err(Refusal::NotFound));
     }
 
     #[tokio::test]
     async fn a_derive_needs_a_ticket_and_a_connection() {
-        let (service, (hash, secret)) =
-            (service(Some(standing())), (ShardHash([1; 16]), SourceSecret(5)));
-        let derive = Derive { shard: shard(5), hash, secret, sources: vec![ServerId(8)] };
+        let (service, (hash, passcode)) =
+            (service(Some(standing())), (ShardHash([1; 16]), Passcode(5)));
+        let derive = Derive { shard: shard(5), hash, passcode, sources: vec![ServerId(8)] };
         let derive = || ask(&service, Request::Derive(derive.clone()), Bytes::new());
         assert_eq!(derive().await, Err(Refusal::NoTicket));
         admit(&service, &[ticket(Operation::Write, 5, 6)]).await;

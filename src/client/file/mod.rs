@@ -111,7 +111,7 @@ pub struct FileState {
     pub(crate) used: Duration,
 }
 
-/// The writes to a file since a program last closed one of its descriptors.
+/// The writes to a file since a program last closed one of its descriptors for writing.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Unclosed {
     /// When the first of them was made.

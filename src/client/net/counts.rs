@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use super::link::{Get, Monitors, Put, ShardError, Shards};
 use okapifs_protocol::types::{Incarnation, PlacementMap, ServerId};
 use okapifs_protocol::wire::metadata::{Request, Response};
-use okapifs_protocol::wire::shards::{Derive, ShardId, SourceSecret};
+use okapifs_protocol::wire::shards::{Derive, Passcode, ShardId};
 use okapifs_runtime::net::rpc::Progress;
 
 #[derive(Default, Debug)]
@@ -68,10 +68,10 @@ impl Shards for Counted<dyn Shards> {
         server: ServerId,
         shard: ShardId,
         image: Vec<Bytes>,
-        secret: Option<SourceSecret>,
+        passcode: Option<Passcode>,
     ) -> Put {
         self.counts.servers.fetch_add(1, Ordering::Relaxed);
-        self.inner.put(server, shard, image, secret)
+        self.inner.put(server, shard, image, passcode)
     }
 
     fn derive(&self, server: ServerId, wanted: Derive) -> Put {

@@ -5,7 +5,7 @@ use futures::future::BoxFuture;
 
 use okapifs_protocol::types::{Epoch, Incarnation, PlacementMap, ServerId, ShardHash};
 use okapifs_protocol::wire::metadata::{Request, Response};
-use okapifs_protocol::wire::shards::{Derive, Refusal, ShardId, SourceSecret};
+use okapifs_protocol::wire::shards::{Derive, Passcode, Refusal, ShardId};
 use okapifs_runtime::net::rpc::Progress;
 
 /// Sends requests to whichever monitor answers.
@@ -38,13 +38,13 @@ pub(crate) type Get = BoxFuture<'static, Result<(Vec<u32>, Bytes), ShardError>>;
 pub trait Shards: Send + Sync + 'static {
     /// Stores a shard; `image` is its head and data. Resolves when the shard would survive a power
     /// cut.
-    /// With a `secret`, other servers can derive the stripe's parity from it.
+    /// With a `passcode`, other servers can derive the stripe's parity from it.
     fn put(
         &self,
         server: ServerId,
         shard: ShardId,
         image: Vec<Bytes>,
-        secret: Option<SourceSecret>,
+        passcode: Option<Passcode>,
     ) -> Put;
 
     /// Like [`Self::put`], but the server computes the shard.

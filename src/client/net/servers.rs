@@ -24,7 +24,7 @@ use okapifs_protocol::crypto::{Credentials, Role};
 use okapifs_protocol::types::limits::BLOCK;
 use okapifs_protocol::types::{Epoch, Incarnation, PlacementMap, ServerId, ServerState};
 use okapifs_protocol::wire;
-use okapifs_protocol::wire::shards::{Derive, Refusal, Request, Response, ShardId, SourceSecret};
+use okapifs_protocol::wire::shards::{Derive, Passcode, Refusal, Request, Response, ShardId};
 use okapifs_runtime::backoff::Backoff;
 use okapifs_runtime::is_small;
 use okapifs_runtime::net::rpc::{CallError, Connection, Progress};
@@ -243,10 +243,10 @@ impl Shards for ServerLinks {
         server: ServerId,
         shard: ShardId,
         image: Vec<Bytes>,
-        secret: Option<SourceSecret>,
+        passcode: Option<Passcode>,
     ) -> Put {
         let request =
-            secret.map_or(Request::Put(shard), |secret| Request::PutSource(shard, secret));
+            passcode.map_or(Request::Put(shard), |passcode| Request::PutSource(shard, passcode));
         self.store(server, &request, image)
     }
 

@@ -34,7 +34,7 @@ use okapifs_protocol::types::{
     StorageClass, StripeId, StripePiece, StripeRecord, VolumeId, Width, scale, sealed,
 };
 use okapifs_protocol::wire::queries::{Answer, Query};
-use okapifs_protocol::wire::shards::{Derive, Refusal, ShardId, SourceSecret};
+use okapifs_protocol::wire::shards::{Derive, Passcode, Refusal, ShardId};
 use okapifs_runtime::random::{Random, SystemRandom};
 use okapifs_runtime::{is_small, sometimes};
 
@@ -401,16 +401,16 @@ impl Placer {
         let (data, began) = (usize::from(width.data), self.session.monotonic());
         let mut write = StripeWrite::new(data, servers, began);
         let is_derived = servers.len() > data && self.should_derive(wanted, servers);
-        let secret = is_derived.then(|| SourceSecret(SystemRandom.u128()));
+        let passcode = is_derived.then(|| Passcode(SystemRandom.u128()));
         if is_derived {
             write.withhold_parity();
         }
-        let put = |index, server, secret| {
-            self.put(wanted.tier, id, index, server, &images[index], secret)
+        let put = |index, server, passcode| {
+            self.put(wanted.tier, id, index, server, &images[index], passcode)
         };
         let sent = if is_derived { &servers[..data] } else { servers };
         let mut puts: FuturesUnordered<_> =
-            sent.iter().enumerate().map(|(index, server)| put(index, *server, secret)).collect();
+            sent.iter().enumerate().map(|(index, server)| put(index, *server, passcode)).collect();
         let mut derives = FuturesUnordered::new();
         let mut placement = self.session.watch_placement();
         let is_hurried = wanted.tier == Tier::Fast && is_small(wanted.length.into());
@@ -451,7 +451,7 @@ impl Placer {
                         let derive = Derive {
                             shard: ShardId { stripe: id, index: shard_index(index) },
                             hash: images[index].hash,
-                            secret: secret.expect("only a derived stripe withholds parity"),
+                            passcode: passcode.expect("only a derived stripe withholds parity"),
                             sources: sent.to_vec(),
                         };
                         derives.push(
@@ -520,12 +520,12 @@ impl Placer {
         index: usize,
         server: ServerId,
         image: &ShardImage,
-        secret: Option<SourceSecret>,
+        passcode: Option<Passcode>,
     ) -> impl Future<Output = (usize, ServerId, Result<Epoch, ShardError>)> + use<> {
         let shard = ShardId { stripe, index: shard_index(index) };
         let bytes = std::iter::once(&image.head).chain(&image.data).cloned().collect();
         let expected = image.hash;
-        let put = self.shards.put(server, shard, bytes, secret);
+        let put = self.shards.put(server, shard, bytes, passcode);
         let (session, call) = (
             Arc::clone(&self.session),
             self.in_flight[tier as usize].call(server, self.session.monotonic()),

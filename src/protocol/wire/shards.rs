@@ -53,19 +53,19 @@ pub enum Request {
     /// Answered by [`Response::Recovery`].
     Recovery(recovery::Request),
     /// [`Request::Put`] for a data shard whose parity will be derived. For a few seconds afterwards,
-    /// the server answers a [`Request::Fetch`] with this secret.
-    PutSource(ShardId, SourceSecret),
+    /// the server answers a [`Request::Fetch`] with this passcode.
+    PutSource(ShardId, Passcode),
     /// Compute a parity shard and store it durably; needs a ticket to write. Answered like
     /// [`Request::Put`].
     Derive(Derive),
     /// Read a whole shard from memory. Only servers may ask, and they need no ticket. Answered by
     /// [`Response::Image`].
-    Fetch(ShardId, SourceSecret),
+    Fetch(ShardId, Passcode),
 }
 
-/// A random number with which a mount lets one stripe's parity servers read its data shards.
+/// A secret random number with which a mount lets one stripe's parity servers read its data shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub struct SourceSecret(pub u128);
+pub struct Passcode(pub u128);
 
 /// See [`Request::Derive`].
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
@@ -73,7 +73,7 @@ pub struct Derive {
     pub shard: ShardId,
     /// The hash that the shard must have.
     pub hash: ShardHash,
-    pub secret: SourceSecret,
+    pub passcode: Passcode,
     /// The server of each data shard, by shard index.
     pub sources: Vec<ServerId>,
 }

@@ -51,7 +51,6 @@ pub const MERGE: &[&str] = &["a page becomes a patch", "a patch is merged"];
 /// The steps of a derive. The mount reaches the first and the last, and the parity server the second.
 pub const DERIVE: [&str; 3] =
     ["a derive is sent", "a server fetches data shards", "a shard is derived"];
-pub const GLIMPSED: &str = "a glimpse leaves the grant";
 
 /// The marks that only a burst of chmod calls reaches.
 pub const CHMOD_BURST: &[&str] = &["a burst defers attributes"];
@@ -109,7 +108,7 @@ pub const MARKS: &[&str] = &[
     "a snapshot is opened",
     "an extent map is evicted",
     "a spare server takes a shard",
-    GLIMPSED,
+    "a glimpse leaves the grant",
     "a server is full",
     MOVES_DOWN,
     "a fast stripe falls back to the main servers",

@@ -4,7 +4,7 @@
 //! 2. A reader gets only the written bytes, and at least as many as a `stat` has counted. The file
 //!    may be shorter if the writer has lost its session.
 //! 3. An fsync on any mount saves every finished write. So does a directory's fsync on the writer's
-//!    mount, once the file is closed.
+//!    mount, once the file is closed, unless that mount has `fsync_dir=names`.
 
 use std::cell::Cell;
 use std::fmt::{Debug, Display};
@@ -70,7 +70,8 @@ impl<'a> Stream<'a> {
         let (is_whole, ()) =
             join(self.write(mount, handle, copy), self.watch(&watcher, copy)).await;
         let close = move |fs: Arc<Fs>| async move { fs.flush(handle, false).await };
-        if is_whole.is_some() && self.call(mount, "close", close).await.is_some() {
+        let saves_data = is_whole.is_some() && !mount.setup.options().view.fsyncs_only_names;
+        if saves_data && self.call(mount, "close", close).await.is_some() {
             let sync = move |fs: Arc<Fs>| async move { fs.sync_directory(dir).await };
             if self.call(mount, "sync the directory", sync).await.is_some() {
                 self.check_size(copy, copy.written.get(), self.saved(copy));

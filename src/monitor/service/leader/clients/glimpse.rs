@@ -63,20 +63,24 @@ impl Leadership {
         session: SessionId,
         queries: &[Query],
     ) -> Result<Response, Refusal> {
-        let held = |kind: FileKind| {
-            let touched = self.touched_by_all(session, queries)?;
-            let mut held = Vec::new();
-            for (ino, _) in grants::held_by_others(&*self.store, session, &touched)? {
-                if query::kind_of(&*self.store, ino)? == Some(kind) {
-                    held.push(ino);
+        let held = || {
+            let (store, touched) = (&*self.store, self.touched_by_all(session, queries)?);
+            let (mut files, mut directories) = (Vec::new(), Vec::new());
+            for (ino, _) in grants::held_by_others(store, session, &touched)? {
+                match query::kind_of(store, ino)? {
+                    Some(FileKind::Regular) => files.push(ino),
+                    _ => directories.push(ino),
                 }
             }
-            Ok::<_, Refusal>(held)
+            Ok::<_, Refusal>((files, directories))
         };
-        // A delegated directory may hide the files.
-        let directories = held(FileKind::Directory)?;
-        self.wait_for_present_holders(session, || Ok(directories.clone())).await?;
-        let glimpsed = self.glimpse(&held(FileKind::Regular)?).await?;
+        let (mut files, directories) = held()?;
+        if !directories.is_empty() {
+            // A delegated directory may hide the files.
+            self.wait_for_present_holders(session, || Ok(directories.clone())).await?;
+            files = held()?.0;
+        }
+        let glimpsed = self.glimpse(&files).await?;
         self.ask_all(session, queries, &glimpsed).await
     }
 
