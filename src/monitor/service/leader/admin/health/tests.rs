@@ -151,14 +151,16 @@ const CASES: &[Case] = &[
         "its directory is gone",
         |now| lose_a(now, 7),
         Health::Warn,
-        &["server a is lost, because its directory /a is gone: its data is rebuilt"],
+        &[
+            "server a is lost, because its directory /a on machine host1 is gone: its data is rebuilt",
+        ],
     ),
     (
         "and all is rebuilt",
         |now| lose_a(now, 0),
         Health::Warn,
         &[
-            "server a is lost, because its directory /a is gone; all its data has been rebuilt: remove it",
+            "server a is lost, because its directory /a on machine host1 is gone; all its data has been rebuilt: remove it",
         ],
     ),
     (
