@@ -1,5 +1,6 @@
 //! Tests of volumes on real mounts: stripe widths, quotas and volume boundaries.
 
+use std::collections::BTreeSet;
 use std::ffi::CString;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -160,12 +161,12 @@ fn data_lie_on_servers_of_the_volume_s_class() {
     fs::write(&file, &content).expect("written");
     cluster.sync();
     wait_for("it is on those", SOON, || {
-        (servers_of(&cluster, &file) == ["server-1", "server-2"]).then_some(())
+        (servers_of(&file) == ["server-1", "server-2"]).then_some(())
     });
     of_class("server-3", "ssd");
     of_class("server-1", "none");
     wait_for("it follows the class", SOON, || {
-        (servers_of(&cluster, &file) == ["server-2", "server-3"]).then_some(())
+        (servers_of(&file) == ["server-2", "server-3"]).then_some(())
     });
     assert_eq!(fs::read(&file).expect("read"), content);
     let output =
@@ -174,17 +175,10 @@ fn data_lie_on_servers_of_the_volume_s_class() {
 }
 
 /// The names of the servers that have any of a file.
-fn servers_of(cluster: &Cluster, file: &Path) -> Vec<String> {
+fn servers_of(file: &Path) -> Vec<String> {
     let places = success(Command::new(OKAPIFS).arg("where").arg(file));
-    let ids = places.lines().filter_map(|line| line.split_once("server ")?.1.split(' ').next());
-    let ids: Vec<&str> = ids.collect();
-    let status = cluster.status();
-    let servers = status["servers"].as_array().expect("a list").iter();
-    let servers = servers.filter(|server| ids.contains(&server["id"].to_string().as_str()));
-    let mut names: Vec<String> =
-        servers.map(|server| server["name"].as_str().expect("a name").to_owned()).collect();
-    names.sort();
-    names
+    let names = places.lines().filter_map(|line| line.split_once(")  ")?.1.split(' ').next());
+    BTreeSet::from_iter(names).into_iter().map(str::to_owned).collect()
 }
 
 fn nothing_crosses_the_border() {
