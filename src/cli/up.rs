@@ -125,7 +125,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let deadline = Deadline::default();
         let works = tokio::select! {
             works = wait_until_all_works(&dir, &deadline) => works,
-            never = deadline.extend_while_monitors_load(&dir) => match never {},
+            never = deadline.extend_while_monitors_load(&dir) => never,
             error = supervision.failed() => Err(error),
             error = no_majority(&dir, &deadline), if monitors.lack_majority() => Err(error),
             asked = asked_to_end() => {

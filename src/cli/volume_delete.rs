@@ -1,6 +1,5 @@
 //! `okapifs volume delete`: removes a volume with its files and its snapshots.
 
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -90,7 +89,7 @@ pub(super) fn run(
         };
         tokio::select! {
             removed = removal => removed,
-            never = keep_announcing(admin, id), if volume.sealing().is_some() => match never {},
+            never = keep_announcing(admin, id), if volume.sealing().is_some() => never,
         }
     })?;
     print::line(format_args!("deleted the volume {shown}"));
@@ -105,7 +104,7 @@ async fn announce(admin: &Admin, volume: VolumeId) -> anyhow::Result<()> {
 }
 
 /// A new leader does not know that the key was given up, and would let mounts wait for it again.
-async fn keep_announcing(admin: &Admin, volume: VolumeId) -> Infallible {
+async fn keep_announcing(admin: &Admin, volume: VolumeId) -> ! {
     loop {
         tokio::time::sleep(ANNOUNCE_INTERVAL).await;
         if let Err(error) = announce(admin, volume).await {

@@ -20,7 +20,7 @@ use super::privileges::Author;
 use super::racing_create::Opener;
 use super::reader::Reader;
 use super::reply::{Answer, Reply};
-use super::translate::{self, permissions};
+use super::translate;
 use super::writes::Write;
 use okapifs_client::fs::{Caller, Handle, Place, Route};
 use okapifs_protocol::types::Errno;
@@ -31,11 +31,11 @@ pub(super) fn create(
     by: &Request,
     caller: Caller,
     (dir, name): (INodeNo, &[u8]),
-    (mode, flags): (u32, i32),
+    (mode, flags): (u16, i32),
     reply: ReplyCreate,
 ) {
     let (dir, name) = (on.ino(dir), name.to_vec());
-    let (mode, open) = (permissions(mode), translate::open_mode(flags));
+    let open = translate::open_mode(flags);
     let (exclusive, thread) = (flags & libc::O_EXCL != 0, by.pid());
     let truncator = (flags & libc::O_TRUNC != 0).then(|| Author::by_user(by));
     let opener = Opener { uid: caller.uid, reader: Reader::of(by), mode: open, truncator };

@@ -11,15 +11,14 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::time::SystemTime;
 
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags,
-    IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier,
-    RenameFlags, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
-    ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId,
-    SecurityContext, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
+    CopyFileRangeFlags, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, INodeNo,
+    InitFlags, IoctlFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, PollEvents,
+    PollNotifier, RenameFlags, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek,
+    ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId,
+    SecurityContext, StatxAttr, StatxMask, TimeOrNow, Whence, WriteFlags, XattrFlags,
 };
 
 use super::adapter::Adapter;
@@ -27,14 +26,14 @@ use super::answer::{answer, contained, or_refuse};
 use super::attributes::{is_removed_without_xattrs, send_space, send_xattr};
 use super::capabilities;
 use super::handles::{self, Wanted};
-use super::locks::{self, unlocked};
+use super::locks;
 use super::metrics::{Kind, Subject};
 use super::privileges::{self, Author, ContentChange};
 use super::reader::Reader;
 use super::reply::{Answer, Delivery};
-use super::translate::{self, caller, file_type, permissions};
+use super::translate::{self, caller, file_type};
 use super::{content, feed, listings, names};
-use okapifs_client::fs::{Handle, NewInode, Requester, SetAttr};
+use okapifs_client::fs::{Handle, NewInode, Requester, Seek, SetAttr};
 use okapifs_client::journal::requests::RESENT;
 use okapifs_protocol::types::gates::{EXECUTE, WRITE};
 use okapifs_protocol::types::{self, Errno, FileKind, LockKind, LockRange};
@@ -91,7 +90,6 @@ impl Filesystem for Adapter {
         by: &Request,
         node: INodeNo,
         _: Option<FileHandle>,
-        _: u32,
         _: StatxMask,
         reply: ReplyStatx,
     ) {
@@ -111,21 +109,12 @@ impl Filesystem for Adapter {
         &self,
         by: &Request,
         node: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        asked: fuser::SetAttr,
         handle: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         takes_set_ids: bool,
         reply: ReplyAttr,
     ) {
+        let fuser::SetAttr { mode, uid, gid, size, atime, mtime, .. } = asked;
         let ino = self.ino(node);
         if size.is_some()
             && handle.is_some()
@@ -135,7 +124,7 @@ impl Filesystem for Adapter {
         }
         let is_touch = [atime, mtime].iter().flatten().all(|it| matches!(it, TimeOrNow::Now));
         let [atime, mtime] = translate::times([atime, mtime], self.mine.fs.session.now());
-        let changes = SetAttr { mode: mode.map(permissions), uid, gid, size, atime, mtime };
+        let changes = SetAttr { mode: mode.map(|it| it.bits()), uid, gid, size, atime, mtime };
         let author = match size {
             Some(_) => Author::of(by, takes_set_ids),
             None => Author::by_user(by),
@@ -177,15 +166,16 @@ impl Filesystem for Adapter {
         by: &Request,
         dir: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         owner: Owner,
         _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let kind = or_refuse!(reply, translate::node_kind(mode));
-        let new = NewInode { kind, mode: permissions(mode), rdev, target: Vec::new() };
+        let kind = or_refuse!(reply, translate::node_kind(kind));
+        let new = NewInode { kind, mode: mode.bits(), rdev, target: Vec::new() };
         names::make(self, by, caller(owner, umask), (dir, name.as_bytes()), new, reply);
     }
 
@@ -194,13 +184,13 @@ impl Filesystem for Adapter {
         by: &Request,
         dir: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
         _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let (kind, mode) = (FileKind::Directory, permissions(mode));
+        let (kind, mode) = (FileKind::Directory, mode.bits());
         let new = NewInode { kind, mode, rdev: 0, target: Vec::new() };
         names::make(self, by, caller(owner, umask), (dir, name.as_bytes()), new, reply);
     }
@@ -217,7 +207,7 @@ impl Filesystem for Adapter {
     ) {
         let target = target.as_os_str().as_bytes().to_vec();
         let new = NewInode { kind: FileKind::Symlink, mode: 0o777, rdev: 0, target };
-        names::make(self, by, caller(owner, 0), (dir, name.as_bytes()), new, reply);
+        names::make(self, by, caller(owner, Mode::empty()), (dir, name.as_bytes()), new, reply);
     }
 
     fn unlink(&self, by: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -249,7 +239,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let (from, to) = ((dir, name.as_bytes()), (new_dir, new_name.as_bytes()));
-        let whiteout = whiteout.map(|owner| caller(owner, 0));
+        let whiteout = whiteout.map(|owner| caller(owner, Mode::empty()));
         names::rename(self, by, from, to, (flags.bits(), whiteout), reply);
     }
 
@@ -293,33 +283,33 @@ impl Filesystem for Adapter {
         by: &Request,
         dir: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _: bool,
         owner: Owner,
         _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let (caller, name) = (caller(owner, umask), name.as_bytes());
-        content::create(self, by, caller, (dir, name), (mode, flags), reply);
+        content::create(self, by, caller, (dir, name), (mode.bits(), flags.0), reply);
     }
 
     fn tmpfile(
         &self,
         by: &Request,
         dir: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _: bool,
         owner: Owner,
         _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let (dir, caller) = (self.ino(dir), caller(owner, umask));
-        let (mode, open) = (permissions(mode), translate::open_mode(flags));
-        let (linkable, reader) = (flags & libc::O_EXCL == 0, Reader::of(by));
+        let (mode, open) = (mode.bits(), translate::open_mode(flags.0));
+        let (linkable, reader) = (flags.0 & libc::O_EXCL == 0, Reader::of(by));
         self.begin(Kind::Change.on(dir), by, reply, move |my, reply| async move {
             if let Some(squash) = reader.squashed(&my)
                 && let Err(errno) = squash.may_use(&my.fs, dir, WRITE | EXECUTE).await
@@ -428,10 +418,10 @@ impl Filesystem for Adapter {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let what = or_refuse!(reply, translate::allocate(mode));
+        let what = or_refuse!(reply, translate::allocate(mode.bits()));
         let (ino, author) = (self.ino(node), Author::by_user(by));
         self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
             let first = ContentChange(&my.fs, ino, author);
@@ -454,16 +444,19 @@ impl Filesystem for Adapter {
         by: &Request,
         node: INodeNo,
         handle: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
-        let (offset, whence) = or_refuse!(reply, translate::seek(offset, whence));
+        let whence = match whence {
+            Whence::Data => Seek::Data,
+            Whence::Hole => Seek::Hole,
+        };
         let ino = self.ino(node);
         self.begin(Kind::Read.on(ino), by, reply, move |my, reply| async move {
             my.take_from_mappings(node, ino).await;
             answer!(reply, my.fs.lseek(Handle(handle.0), offset, whence).await, |found| {
-                reply.send(|reply| reply.offset(found.cast_signed()));
+                reply.send(|reply| reply.offset(found));
             });
         });
     }
@@ -601,7 +594,7 @@ impl Filesystem for Adapter {
         node: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _: u32,
         _: bool,
         reply: ReplyEmpty,
@@ -611,7 +604,7 @@ impl Filesystem for Adapter {
         self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
             let set = async {
                 reader.may_change_xattr(&my, ino, &name).await?;
-                let mode = translate::xattr_mode(flags)?;
+                let mode = translate::xattr_mode(flags.bits())?;
                 let takes_setgid = privileges::acl_takes_setgid(&my.fs, ino, &name, author).await?;
                 let set = my.fs.setxattr(ino, &name, &value, mode, takes_setgid).await;
                 my.unless_removed(&[ino], set).await
@@ -684,12 +677,11 @@ impl Filesystem for Adapter {
         owner: LockOwner,
         start: u64,
         end: u64,
-        mode: i32,
-        pid: u32,
+        mode: LockType,
         reply: ReplyLock,
     ) {
-        let lock = unlocked(LockKind::Posix, owner, pid, LockRange { start, end });
-        locks::get(self, by, (node, handle), (lock, mode), reply);
+        let lock = locks::requested(LockKind::Posix, owner, 0, LockRange { start, end }, mode);
+        locks::get(self, by, (node, handle), lock, reply);
     }
 
     fn setlk(
@@ -700,13 +692,13 @@ impl Filesystem for Adapter {
         owner: LockOwner,
         start: u64,
         end: u64,
-        mode: i32,
+        mode: LockType,
         pid: u32,
         wait: bool,
         reply: ReplyEmpty,
     ) {
-        let lock = unlocked(LockKind::Posix, owner, pid, LockRange { start, end });
-        locks::set(self, by, (node, handle), (lock, mode), wait, reply);
+        let lock = locks::requested(LockKind::Posix, owner, pid, LockRange { start, end }, mode);
+        locks::set(self, by, (node, handle), lock, wait, reply);
     }
 
     fn flock(
@@ -715,13 +707,13 @@ impl Filesystem for Adapter {
         node: INodeNo,
         handle: FileHandle,
         owner: LockOwner,
-        mode: i32,
+        mode: LockType,
         pid: u32,
         wait: bool,
         reply: ReplyEmpty,
     ) {
-        let lock = unlocked(LockKind::Flock, owner, pid, LockRange::WHOLE);
-        locks::set(self, by, (node, handle), (lock, mode), wait, reply);
+        let lock = locks::requested(LockKind::Flock, owner, pid, LockRange::WHOLE, mode);
+        locks::set(self, by, (node, handle), lock, wait, reply);
     }
 
     /// Serves our own commands. Other ioctls fail with ENOTTY, because no file here is a device.
@@ -759,9 +751,8 @@ impl Filesystem for Adapter {
         _: &Request,
         _: INodeNo,
         _: FileHandle,
-        _: PollNotifier,
         _: PollEvents,
-        _: PollFlags,
+        _: Option<PollNotifier>,
         reply: ReplyPoll,
     ) {
         reply.error(fuser::Errno::ENOSYS);

@@ -3,44 +3,44 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use fuser::{FileHandle, INodeNo, ReplyEmpty, ReplyLock, Request};
+use fuser::{FileHandle, INodeNo, LockType, ReplyEmpty, ReplyLock, Request};
 
 use super::adapter::Adapter;
-use super::answer::{answer, or_refuse};
+use super::answer::answer;
 use super::metrics::{Kind, Subject};
 use super::mount_state::Shared;
-use super::reply::{Answer, Delivery, Reply};
+use super::reply::{Delivery, Reply};
 use super::translate::lock_mode;
 use super::workarounds::handshake::LockWait;
 use okapifs_client::fs::{Handle, Lock, Requester};
 use okapifs_protocol::types::{Errno, LockKind, LockMode, LockOwner, LockRange};
 
-/// Builds a lock without a mode. The kernel passes the mode separately, as a number.
-pub(super) fn unlocked(
+/// Builds a lock from the arguments of a request.
+pub(super) fn requested(
     kind: LockKind,
     owner: fuser::LockOwner,
     pid: u32,
     range: LockRange,
+    mode: LockType,
 ) -> Lock {
-    Lock { kind, owner: LockOwner(owner.0), pid, range, mode: None }
+    Lock { kind, owner: LockOwner(owner.0), pid, range, mode: lock_mode(mode) }
 }
 
 pub(super) fn get(
     on: &Adapter,
     by: &Request,
     (node, FileHandle(handle)): (INodeNo, FileHandle),
-    (lock, mode): (Lock, i32),
+    lock: Lock,
     reply: ReplyLock,
 ) {
-    let lock = Lock { mode: or_refuse!(reply, lock_mode(mode)), ..lock };
     on.begin(Kind::Lock.on(on.ino(node)), by, reply, move |my, reply| async move {
         answer!(reply, my.fs.get_lock(Handle(handle), lock).await, |found| {
             reply.send(|reply| match found {
-                None => reply.locked(0, 0, libc::F_UNLCK, 0),
+                None => reply.locked(0, 0, LockType::Unlock, 0),
                 Some(found) => {
                     let mode = match found.mode {
-                        LockMode::Shared => libc::F_RDLCK,
-                        LockMode::Exclusive => libc::F_WRLCK,
+                        LockMode::Shared => LockType::Read,
+                        LockMode::Exclusive => LockType::Write,
                     };
                     reply.locked(found.range.start, found.range.end, mode, found.pid);
                 }
@@ -54,11 +54,10 @@ pub(super) fn set(
     on: &Adapter,
     by: &Request,
     (node, FileHandle(handle)): (INodeNo, FileHandle),
-    (lock, mode): (Lock, i32),
+    lock: Lock,
     wait: bool,
     reply: ReplyEmpty,
 ) {
-    let lock = Lock { mode: or_refuse!(reply, lock_mode(mode)), ..lock };
     let (unique, thread, handle) = (by.request_id().0, by.pid(), Handle(handle));
     let ino = on.ino(node);
     let set = move |my: Arc<Shared>, reply: Reply<ReplyEmpty>| async move {

@@ -21,7 +21,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use fuser::{
     FileAttr, FileHandle, FileType, Filesystem, Generation, INodeNo, InitFlags, KernelConfig,
     LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, Request,
-    Session, SessionACL, TimeOrNow, WriteFlags,
+    Session, SessionACL, WriteFlags,
 };
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create, openat};
 use rustix::mount::{
@@ -226,18 +226,8 @@ impl<V: Visitor> Filesystem for Sentinel<V> {
         &self,
         by: &Request,
         ino: INodeNo,
-        _: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        _: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<std::time::SystemTime>,
+        _: fuser::SetAttr,
         _: Option<FileHandle>,
-        _: Option<std::time::SystemTime>,
-        _: Option<std::time::SystemTime>,
-        _: Option<std::time::SystemTime>,
-        _: Option<fuser::BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {

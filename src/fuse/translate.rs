@@ -6,12 +6,12 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use fuser::{FileAttr, FileType, Generation, INodeNo, Owner, TimeOrNow};
+use fuser::{FileAttr, FileType, Generation, INodeNo, LockType, Mode, Owner, TimeOrNow};
 use parking_lot::Mutex;
 
 use super::capabilities::REQUEST_BYTES_MAX;
 use super::snapshot_numbers::{RESERVED, SnapshotNumbers};
-use okapifs_client::fs::{Allocate, Caller, OpenMode, Seek, SetAttr};
+use okapifs_client::fs::{Allocate, Caller, OpenMode, SetAttr};
 use okapifs_client::journal::Journal;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, LockMode, Timestamp};
 use okapifs_protocol::wire::mutations::{RenameMode, XattrMode};
@@ -19,8 +19,6 @@ use okapifs_runtime::clock::timestamp;
 
 /// Unit of `st_blocks`, in bytes.
 const STAT_BLOCK: u64 = 512;
-
-const PERMISSIONS: u32 = 0o7777;
 
 /// Added to the narrow number of an inode if that number is reserved for snapshots.
 const DISPLACED: u64 = 1 << 63;
@@ -181,25 +179,20 @@ pub(super) fn file_type(kind: FileKind) -> FileType {
 }
 
 /// Returns the file type that `mknod` requests.
-pub(super) fn node_kind(mode: u32) -> Result<FileKind, Errno> {
-    match mode & libc::S_IFMT {
-        0 | libc::S_IFREG => Ok(FileKind::Regular),
-        libc::S_IFIFO => Ok(FileKind::Fifo),
-        libc::S_IFSOCK => Ok(FileKind::Socket),
-        libc::S_IFCHR => Ok(FileKind::CharDevice),
-        libc::S_IFBLK => Ok(FileKind::BlockDevice),
-        _ => Err(Errno::Invalid),
+pub(super) fn node_kind(kind: FileType) -> Result<FileKind, Errno> {
+    match kind {
+        FileType::RegularFile => Ok(FileKind::Regular),
+        FileType::NamedPipe => Ok(FileKind::Fifo),
+        FileType::Socket => Ok(FileKind::Socket),
+        FileType::CharDevice => Ok(FileKind::CharDevice),
+        FileType::BlockDevice => Ok(FileKind::BlockDevice),
+        FileType::Directory | FileType::Symlink => Err(Errno::Invalid),
     }
 }
 
-/// The permission bits of a mode.
-pub(super) fn permissions(mode: u32) -> u16 {
-    u16::try_from(mode & PERMISSIONS).expect("twelve bits")
-}
-
 /// Returns the owner and umask for a new inode.
-pub(super) fn caller(Owner { uid, gid, .. }: Owner, umask: u32) -> Caller {
-    Caller { uid, gid, umask: permissions(umask & 0o777) }
+pub(super) fn caller(Owner { uid, gid, .. }: Owner, umask: Mode) -> Caller {
+    Caller { uid, gid, umask: umask.bits() & 0o777 }
 }
 
 /// Converts the flags of `open` and `create`. `O_SYNC` contains the bit of `O_DSYNC`.
@@ -215,13 +208,12 @@ pub(super) fn open_mode(flags: i32) -> OpenMode {
     }
 }
 
-/// Converts `F_RDLCK` or `F_WRLCK` to a lock mode, and `F_UNLCK` to `None`.
-pub(super) fn lock_mode(kind: i32) -> Result<Option<LockMode>, Errno> {
+/// Returns `None` for a request that releases a lock.
+pub(super) fn lock_mode(kind: LockType) -> Option<LockMode> {
     match kind {
-        libc::F_RDLCK => Ok(Some(LockMode::Shared)),
-        libc::F_WRLCK => Ok(Some(LockMode::Exclusive)),
-        libc::F_UNLCK => Ok(None),
-        _ => Err(Errno::Invalid),
+        LockType::Read => Some(LockMode::Shared),
+        LockType::Write => Some(LockMode::Exclusive),
+        LockType::Unlock => None,
     }
 }
 
@@ -285,17 +277,6 @@ pub(super) fn allocate(mode: i32) -> Result<Allocate, Errno> {
     }
 }
 
-/// Converts the offset and `whence` of SEEK_DATA or SEEK_HOLE. The kernel handles the other kinds
-/// of `lseek` itself.
-pub(super) fn seek(offset: i64, whence: i32) -> Result<(u64, Seek), Errno> {
-    let offset = u64::try_from(offset).map_err(|_| Errno::NoSuchOffset)?;
-    match whence {
-        libc::SEEK_DATA => Ok((offset, Seek::Data)),
-        libc::SEEK_HOLE => Ok((offset, Seek::Hole)),
-        _ => Err(Errno::Invalid),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -347,10 +328,10 @@ mod tests {
 
     #[test]
     fn nodes_of_mknod() {
-        assert_eq!(node_kind(0o644), Ok(FileKind::Regular));
-        assert_eq!(node_kind(libc::S_IFIFO | 0o600), Ok(FileKind::Fifo));
-        assert_eq!(node_kind(libc::S_IFCHR), Ok(FileKind::CharDevice));
-        assert_eq!(node_kind(libc::S_IFDIR), Err(Errno::Invalid));
+        for kind in [FileKind::Regular, FileKind::Fifo, FileKind::CharDevice] {
+            assert_eq!(node_kind(file_type(kind)), Ok(kind));
+        }
+        assert_eq!(node_kind(FileType::Directory), Err(Errno::Invalid));
     }
 
     #[test]
@@ -358,14 +339,6 @@ mod tests {
         assert_eq!(xattr_names(&[b"user.a".to_vec(), b"user.bc".to_vec()]), b"user.a\0user.bc\0");
         assert_eq!(xattr_names(&[]), b"");
         assert_eq!(xattr_mode(3), Err(Errno::Invalid));
-    }
-
-    #[test]
-    fn seeks() {
-        assert_eq!(seek(5, libc::SEEK_DATA), Ok((5, Seek::Data)));
-        assert_eq!(seek(5, libc::SEEK_HOLE), Ok((5, Seek::Hole)));
-        assert_eq!(seek(-1, libc::SEEK_HOLE), Err(Errno::NoSuchOffset));
-        assert_eq!(seek(0, libc::SEEK_SET), Err(Errno::Invalid));
     }
 
     #[test]

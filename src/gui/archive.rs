@@ -47,7 +47,7 @@ pub(super) async fn download(app: Shared, params: Params) -> Result<Response, Fa
     let pack = move |target: &Target| {
         let archive = Archive { chunks, buffer: Vec::new(), is_live: at.is_none() };
         if let Some(at) = &at
-            && let Some(last) = target.last_state(Some(&**at).filter(|_| !is_gone), usize::MAX)?
+            && let Some(last) = target.last_state((!is_gone).then_some(&**at), usize::MAX)?
         {
             return archive.pack_last_state(&last, &target.path, &names);
         }

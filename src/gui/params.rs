@@ -4,7 +4,6 @@
 //! percent-encoded, and the readable form of a name is used only for display.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -37,9 +36,9 @@ pub(super) fn readable(name: &OsStr) -> String {
 pub(super) struct Params(String);
 
 impl<S: Sync> FromRequestParts<S> for Params {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, !> {
         Ok(Self(parts.uri.query().unwrap_or_default().to_owned()))
     }
 }

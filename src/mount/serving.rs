@@ -2,7 +2,6 @@
 //! filesystem is unmounted or handed over.
 
 use std::cell::OnceCell;
-use std::convert::Infallible;
 use std::fs;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -183,7 +182,7 @@ impl Serving<'_> {
         Ok(has_run_file)
     }
 
-    async fn retry_run_file(&self, mut is_written: bool) -> Infallible {
+    async fn retry_run_file(&self, mut is_written: bool) -> ! {
         while !is_written {
             tokio::time::sleep(RUN_FILE_INTERVAL).await;
             is_written = self.request.daemon.write_run_file(self.at.display()).is_ok();

@@ -18,7 +18,6 @@
 //! under the original name. So two processes never share a name, and an agent that starts at any
 //! moment finds the process that currently has the name.
 
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::iter;
 use std::path::{Path, PathBuf};
@@ -112,7 +111,7 @@ impl Predecessor {
     pub(crate) async fn give_way<'a>(
         &self,
         mut asks: Signal,
-        announcing: impl Future<Output = Infallible>,
+        announcing: impl Future<Output = !>,
         mounted: &fuse::Mount,
         fs: &'a Arc<Fs>,
     ) -> Ready<'a> {
@@ -120,7 +119,7 @@ impl Predecessor {
         loop {
             tokio::select! {
                 Some(()) = asks.recv() => {}
-                never = &mut announcing => match never {},
+                never = &mut announcing => never,
             }
             log::info!("asked to give way to the program as it is now");
             mounted.give_way(true);

@@ -8,7 +8,6 @@
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -64,7 +63,7 @@ impl Deadline {
     }
 
     /// Observes the node's monitors, and shows the progress of those that are not ready.
-    pub async fn extend_while_monitors_load(&self, dir: &NodeDir) -> Infallible {
+    pub async fn extend_while_monitors_load(&self, dir: &NodeDir) -> ! {
         let mut progress: Option<print::Status> = None;
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;

@@ -57,7 +57,7 @@ pub(crate) fn next_in_row(dir: &NodeDir, role: Role) -> anyhow::Result<ReservedP
     let first = u32::try_from(servers.len())?.max(1) + 1;
     let after = (first..=SERVERS_MAX).map(|number| address.server(number));
     let is_untaken = |address: &String| !taken.contains(address);
-    let usual = Some(address.monitor()).filter(|_| role == Role::Monitor).filter(is_untaken);
+    let usual = (role == Role::Monitor).then(|| address.monitor()).filter(is_untaken);
     let usual = usual.and_then(|usual| ReservedPort::again(&usual).ok());
     let found =
         usual.or_else(|| after.filter(is_untaken).find_map(|at| ReservedPort::new(&at).ok()));

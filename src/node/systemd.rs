@@ -128,7 +128,7 @@ fn systemctl(arguments: &[&str]) -> anyhow::Result<String> {
         let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
         bail!("systemctl {}: {said}", arguments.join(" "));
     }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ pub const LOCAL_FORMAT: &str = "%Y-%m-%d %H:%M:%S %:z";
 
 /// Formats a time for display, in this machine's time zone.
 pub fn local(time: SystemTime) -> String {
-    match jiff::Zoned::try_from(time) {
+    match jiff::ZonedDateTime::try_from(time) {
         Ok(time) => time.strftime(LOCAL_FORMAT).to_string(),
         Err(error) => error.to_string(),
     }

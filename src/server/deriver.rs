@@ -11,7 +11,6 @@
 //! nothing here waits or retries, and nothing is stored except the finished shard.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -107,7 +106,7 @@ impl Deriver {
 
     /// Connects to the other servers whenever a derive lacks one of them. Only the monitors
     /// supply addresses, so that a mount cannot send a server elsewhere.
-    pub(super) async fn connect(&self, shared: &Shared, monitors: &MonitorLinks) -> Infallible {
+    pub(super) async fn connect(&self, shared: &Shared, monitors: &MonitorLinks) -> ! {
         loop {
             self.lacks_peer.notified().await;
             match monitors.ask(&metadata::Request::Servers, TIMEOUT, TIMEOUT).await {

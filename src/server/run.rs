@@ -165,7 +165,7 @@ pub async fn run(
             ended?;
             serving.await?;
         }
-        never = watchdog::watch(Arc::clone(&shared)) => match never {},
+        never = watchdog::watch(Arc::clone(&shared)) => never,
         error = scanner.failure() => {
             return Err(RunError::Store { dir: config.dir, error: error.into() });
         }
@@ -201,7 +201,7 @@ async fn stay_member(
         ended = task.run(links, ready, shutdown) => ended,
         () = renewal.keep(|| known.addresses()) => Ok(()),
         () = backup => Ok(()),
-        never = shared.deriver.connect(&shared, &known) => match never {},
+        never = shared.deriver.connect(&shared, &known) => never,
         () = drive::report_until_removed(drive, &shared, &known) => Err(JoinError::Removed),
     }
 }

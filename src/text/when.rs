@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use jiff::civil::{Date, Time, Weekday};
 use jiff::tz::{Offset, TimeZone};
-use jiff::{Timestamp, ToSpan, Zoned};
+use jiff::{Timestamp, ToSpan, ZonedDateTime};
 
 use super::{duration, words};
 use okapifs_runtime::clock::{LOCAL_FORMAT, local};
@@ -20,7 +20,7 @@ const MONTHS: &str =
 
 /// Reads `14:05`, `1pm`, `yesterday`, `2 hours ago`, or a date with or without a time and a zone.
 pub fn parse(text: &str) -> Result<SystemTime, String> {
-    let now = Zoned::now();
+    let now = ZonedDateTime::now();
     let time = read(text, &now)?;
     // `history` rounds times up to a second.
     if time > &now + 1.second() {
@@ -29,7 +29,7 @@ pub fn parse(text: &str) -> Result<SystemTime, String> {
             shown(&time)
         ));
     }
-    Ok(time.timestamp().into())
+    time.timestamp().try_into().map_err(|error| format!("{text}: {error}"))
 }
 
 /// Converts seconds since 1970 to a time.
@@ -42,11 +42,11 @@ pub fn printed(seconds: i64) -> String {
     local(after_epoch(seconds))
 }
 
-fn shown(time: &Zoned) -> String {
+fn shown(time: &ZonedDateTime) -> String {
     time.strftime(LOCAL_FORMAT).to_string()
 }
 
-fn read(typed: &str, now: &Zoned) -> Result<Zoned, String> {
+fn read(typed: &str, now: &ZonedDateTime) -> Result<ZonedDateTime, String> {
     let text = words::tidy(typed).to_lowercase();
     let mut readings = match exact(&text, now) {
         Some(time) => vec![time],
@@ -65,7 +65,7 @@ fn read(typed: &str, now: &Zoned) -> Result<Zoned, String> {
 }
 
 /// Reads the forms that do not depend on a zone: a distance from now, RFC 3339, seconds since 1970.
-fn exact(text: &str, now: &Zoned) -> Option<Zoned> {
+fn exact(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     let distance = match text {
         "now" | "just now" => Some(0.seconds()),
         "yesterday" => Some(1.day()),
@@ -80,7 +80,7 @@ fn exact(text: &str, now: &Zoned) -> Option<Zoned> {
     // Other lengths are more likely a date without separators, or a mistake.
     let seconds = Some(text.trim_start_matches('@')).filter(|digits| digits.len() == 10);
     let seconds = seconds.and_then(|digits| Timestamp::from_second(digits.parse().ok()?).ok());
-    Some(seconds.or_else(|| text.parse().ok())?.to_zoned(now.time_zone().clone()))
+    Some(seconds.or_else(|| text.parse().ok())?.to_zoned_datetime(now.time_zone().clone()))
 }
 
 /// The words of a time, sorted by their meaning.
@@ -96,7 +96,7 @@ struct Parts {
 
 impl Parts {
     /// Returns `None` if a word makes no sense, or if there are two times of day.
-    fn of(text: &str, now: &Zoned) -> Option<Self> {
+    fn of(text: &str, now: &ZonedDateTime) -> Option<Self> {
         let mut parts = Self::default();
         for word in split(text) {
             let word = word.as_str();
@@ -119,11 +119,12 @@ impl Parts {
         (parts.time.is_some() || parts.weekday.is_some() || !parts.date.is_empty()).then_some(parts)
     }
 
-    fn readings(&self, now: &Zoned) -> Vec<Zoned> {
+    fn readings(&self, now: &ZonedDateTime) -> Vec<ZonedDateTime> {
         let zone = self.zone.as_ref().unwrap_or(now.time_zone());
         // When daylight saving time changes, an hour occurs twice or not at all.
         let both = |day: Date| {
-            let local = zone.to_ambiguous_zoned(day.to_datetime(self.time.unwrap_or_default()));
+            let local =
+                zone.to_ambiguous_zoned_datetime(day.to_datetime(self.time.unwrap_or_default()));
             [local.clone().earlier(), local.later()]
         };
         let today = now.with_time_zone(zone.clone()).date();
@@ -199,7 +200,7 @@ fn time_of_day(word: &str) -> Option<Time> {
 
 /// Reads `UTC`, an offset, `Europe/Berlin`, or an abbreviation of the local zone. Abbreviations of
 /// other zones are not unique.
-fn zone(word: &str, now: &Zoned) -> Option<TimeZone> {
+fn zone(word: &str, now: &ZonedDateTime) -> Option<TimeZone> {
     if matches!(word, "utc" | "gmt" | "z") {
         return Some(TimeZone::UTC);
     }
@@ -227,7 +228,8 @@ mod tests {
 
     #[test]
     fn times_are_read_as_people_type_them() {
-        let now: Zoned = "2026-12-21T15:30:00+01:00[Europe/Berlin]".parse().expect("a time");
+        let now: ZonedDateTime =
+            "2026-12-21T15:30:00+01:00[Europe/Berlin]".parse().expect("a time");
         for (text, time) in [
             ("14:05", "2026-12-21 14:05:00 +01:00"),
             ("yesterday", "2026-12-20 15:30:00 +01:00"),
@@ -268,7 +270,8 @@ mod tests {
 
     #[test]
     fn printed_times_are_read_back() {
-        let now: Zoned = "2026-12-21T15:30:00+01:00[Europe/Berlin]".parse().expect("a time");
+        let now: ZonedDateTime =
+            "2026-12-21T15:30:00+01:00[Europe/Berlin]".parse().expect("a time");
         let seconds = 1_797_786_000;
         for text in [
             &printed(seconds),
@@ -292,7 +295,8 @@ mod tests {
 
     #[test]
     fn an_ambiguous_time_is_refused_with_both_readings() {
-        let now: Zoned = "2026-12-21T15:30:00+01:00[Europe/Berlin]".parse().expect("a time");
+        let now: ZonedDateTime =
+            "2026-12-21T15:30:00+01:00[Europe/Berlin]".parse().expect("a time");
         for (text, one, other) in [
             ("2026-10-25 02:30", "02:30:00 +02:00", "02:30:00 +01:00"),
             ("2026-03-29 02:30", "01:30:00 +01:00", "03:30:00 +02:00"),

@@ -66,7 +66,7 @@ pub(crate) fn program(words: &[String]) {
             std::process::exit(0);
         }
         ["churn", dir] => {
-            for number in 0.. {
+            for number in 0..u64::MAX {
                 let mut file = File::create(Path::new(dir).join(number.to_string())).expect("made");
                 file.write_all(&[7; 5000]).expect("written");
                 drop(File::open(Path::new(dir).join((number / 2).to_string())).expect("opened"));

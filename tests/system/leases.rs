@@ -534,8 +534,8 @@ fn concurrent_readers_never_see_overwritten_data() {
             let since = Instant::now();
             file.read_exact_at(&mut record, (which * RECORD) as u64).expect("read");
             slowest = slowest.max(since.elapsed());
-            for number in record.chunks_exact(8) {
-                let number = u64::from_le_bytes(number.try_into().expect("eight"));
+            for number in record.as_chunks().0 {
+                let number = u64::from_le_bytes(*number);
                 assert!(number >= at_least, "{number} was read after {at_least} was written");
             }
             if ended.load(Ordering::SeqCst) {
@@ -591,8 +591,8 @@ fn readers_of_a_growing_file_see_all_completed_appends() {
             let (from, mut records) = (at_least.saturating_sub(100), [0; 8 * 200]);
             let read = file.read_at(&mut records, 8 * from).expect("read") as u64;
             missed[0] += u64::from(8 * from + read < 8 * at_least);
-            for (number, record) in (from..at_least).zip(records[..read as usize].chunks_exact(8)) {
-                assert_eq!(u64::from_le_bytes(record.try_into().expect("eight")), number);
+            for (number, record) in (from..at_least).zip(records[..read as usize].as_chunks().0) {
+                assert_eq!(u64::from_le_bytes(*record), number);
             }
             let at_least = appended.load(Ordering::SeqCst);
             missed[1] += u64::from(file.seek(SeekFrom::End(0)).expect("sought") < 8 * at_least);

@@ -104,7 +104,7 @@ fn an_append_by_flag_overwrites_nothing() {
 fn lines_stay_whole_beside_a_mappable_handle() {
     let (_cluster, one, two) = two_mounts();
     File::create(one.join("log")).expect("created");
-    let lines = [b'a', b'b'].map(|letter| [vec![letter; 5000], vec![b'\n']].concat());
+    let lines = b"ab".map(|letter| [vec![letter; 5000], vec![b'\n']].concat());
     thread::scope(|scope| {
         for (mount, line) in [&one, &two].into_iter().zip(&lines) {
             let path = mount.join("log");

@@ -188,8 +188,7 @@ impl Fs {
         mut attr: Attr,
         mut told_in: SessionId,
     ) -> Result<Attr, Errno> {
-        let file = Some(attr.ino).filter(|_| attr.kind == FileKind::Regular);
-        let file = file.and_then(|ino| self.files.find(ino));
+        let file = (attr.kind == FileKind::Regular).then(|| self.files.find(attr.ino)).flatten();
         loop {
             let (mut dv, mut accessed) = (attr.dv, None);
             if let Some(file) = &file {

@@ -22,7 +22,6 @@
 //!
 //! An outage of the monitors is logged once when it begins and once when it ends.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -208,7 +207,7 @@ impl MonitorLink {
         let parts = tokio::select! {
             biased;
             parts = attach() => parts,
-            never = self.report_progress(target) => match never {},
+            never = self.report_progress(target) => never,
         };
         let mut detached = None;
         if parts.is_empty() {
@@ -257,8 +256,8 @@ impl MonitorLink {
     }
 
     /// Keeps the session alive for as long as the client makes progress in clearing its cache.
-    async fn report_progress(&self, target: &Target) -> Infallible {
-        let Some(progress) = self.progress.get() else { return std::future::pending().await };
+    async fn report_progress(&self, target: &Target) -> ! {
+        let Some(progress) = self.progress.get() else { std::future::pending().await };
         let (_, mut reported) = progress();
         loop {
             tokio::time::sleep(BUSY_RENEWAL_INTERVAL).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client};
 use xxhash_rust::xxh3::xxh3_64;
@@ -25,7 +26,7 @@ pub(super) async fn record(
         Api::namespaced(client.clone(), about.namespace.as_deref().unwrap_or("default"));
     let name =
         format!("{}.{:x}", about.uid.as_deref().unwrap_or_default(), xxh3_64(message.as_bytes()));
-    let (subject, now) = (about.name.clone().unwrap_or_default(), Time(jiff::Timestamp::now()));
+    let (subject, now) = (about.name.clone().unwrap_or_default(), Time(Timestamp::now()));
     let event = Event {
         metadata: ObjectMeta { name: Some(name), ..ObjectMeta::default() },
         involved_object: about,

@@ -13,7 +13,6 @@ mod snapshots;
 mod sources;
 mod upkeep;
 
-use std::convert::Infallible;
 use std::fmt::Debug;
 use std::hash::Hash;
 use std::sync::Arc;
@@ -22,6 +21,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
+use k8s_openapi::jiff::Timestamp;
 use kube::api::Patch;
 use kube::runtime::controller::{self, Action};
 use kube::runtime::{Controller, watcher};
@@ -92,7 +92,7 @@ async fn watch<K, F>(
         )
         .await
         {
-            Ok(Ok(())) => return Ok::<Action, Infallible>(Action::await_change()),
+            Ok(Ok(())) => return Ok::<Action, !>(Action::await_change()),
             Ok(Err(error)) => error,
             Err(_) => {
                 anyhow!("the API server or the okapifs-node pod does not answer: check their logs")
@@ -101,7 +101,7 @@ async fn watch<K, F>(
         if let Some(message) = explain(&error) {
             events::record(client, object.object_ref(kind), "Warning", reason, &message).await;
         }
-        let age = object.creation_timestamp().map(|it| jiff::Timestamp::now().duration_since(it.0));
+        let age = object.creation_timestamp().map(|it| Timestamp::now().duration_since(it.0));
         let delay = age.unwrap_or_default().unsigned_abs() / 10;
         Ok(Action::requeue(delay.clamp(RETRY_DELAYS.0, RETRY_DELAYS.1)))
     };

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context;
-use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim as Claim};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::{Api, Client};
 
 use super::{STEP_TIMEOUT, ask_driver, claims, explain, reclaim};

@@ -148,7 +148,7 @@ impl Pause {
             if threads.round != round || threads.parked != parked {
                 return Err(io::Error::other("the mountpoint does not lead to this mount"));
             }
-            threads.caller = Some(caller).filter(|_| parked < count);
+            threads.caller = (parked < count).then_some(caller);
             drop(threads);
             if parked < count {
                 // The request is refused, because its answer would need the cluster.

@@ -197,7 +197,7 @@ pub(super) fn path_of(
     directory: Option<Ino>,
 ) -> Result<Option<String>, StoreError> {
     let Some(directory) = directory else { return Ok(None) };
-    Ok(path(read, directory)?.map(|path| String::from_utf8_lossy(&path).into_owned()))
+    Ok(path(read, directory)?.map(String::from_utf8_lossy_owned))
 }
 
 pub(super) fn create(

@@ -381,9 +381,9 @@ fn role_of(letter: u8) -> Option<Role> {
 }
 
 fn key<R: Keyed>(fields: &[&[u8]]) -> Key<R> {
-    let mut bytes = SmallVec::<[u8; TYPICAL_BYTES]>::from_slice(R::TAG.as_bytes());
+    let mut bytes = SmallVec::<u8, TYPICAL_BYTES>::from(R::TAG.as_bytes());
     for field in fields {
-        bytes.extend_from_slice(field);
+        bytes.extend_from_slice_copy(field);
     }
     Key::new(Slice::new(&bytes))
 }

@@ -42,7 +42,7 @@ pub(super) trait Record: Encode + Decode<()> {
 
     /// Returns the stored form.
     fn to_bytes(&self) -> Slice {
-        let mut bytes = SmallVec::<[u8; TYPICAL_BYTES]>::new();
+        let mut bytes = SmallVec::<u8, TYPICAL_BYTES>::new();
         bytes.push(Self::VERSION);
         encode_behind(&mut bytes, self);
         Slice::new(&bytes)

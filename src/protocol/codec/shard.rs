@@ -417,7 +417,7 @@ impl Head {
         if !whole || padding.iter().any(|byte| *byte != 0) {
             return Err(BadShard::Table);
         }
-        let pieces: Vec<StripePiece> = pieces.chunks_exact(PIECE_BYTES).map(piece).collect();
+        let pieces: Vec<StripePiece> = pieces.as_chunks().0.iter().map(piece).collect();
         if !pieces.iter().all(|piece| is_inside(piece, header.content_bytes())) {
             return Err(BadShard::Nonsense("a piece lies outside its stripe"));
         }
@@ -425,7 +425,7 @@ impl Head {
             header,
             codec: if header.is_sealed { Codec::Sealed(seal(tables)) } else { Codec::ReedSolomon },
             pieces,
-            checksums: sums.chunks_exact(4).map(|sum| u32_at(sum, 0)).collect(),
+            checksums: sums.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect(),
         })
     }
 
@@ -441,7 +441,7 @@ fn seal(bytes: &[u8]) -> Seal {
     Seal { key, salt: bytes[16..SEAL_BYTES].try_into().expect("sixteen bytes") }
 }
 
-fn piece(bytes: &[u8]) -> StripePiece {
+fn piece(bytes: &[u8; PIECE_BYTES]) -> StripePiece {
     StripePiece {
         ino: Ino(u64_at(bytes, 0)),
         file_offset: u64_at(bytes, 8),

@@ -35,6 +35,7 @@ impl Cipher {
 
     /// Returns a provider that lists this cipher first. The process-wide default is never used,
     /// because any dependency could have set it.
+    #[expect(deprecated, reason = "aws-lc-rs would add 0.1 s to the start of each command")]
     pub(super) fn provider(self) -> Arc<CryptoProvider> {
         let (aes_128, aes_256) = (TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384);
         let cipher_suites = match self {

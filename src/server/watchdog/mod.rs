@@ -9,7 +9,6 @@
 
 mod judge;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures::FutureExt;
@@ -21,7 +20,7 @@ use super::store::DiskState;
 use okapifs_runtime::task::{self, Job};
 
 /// Keeps the verdict in `shared` up to date until the future is dropped.
-pub(super) async fn watch(shared: Arc<Shared>) -> Infallible {
+pub(super) async fn watch(shared: Arc<Shared>) -> ! {
     let (mut judge, mut probe) = (Judge::default(), None::<Job<DiskState>>);
     loop {
         tokio::time::sleep(TICK).await;

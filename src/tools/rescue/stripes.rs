@@ -124,7 +124,7 @@ impl Stripes {
     }
 
     fn stripe(&self, id: StripeId) -> Arc<Stripe> {
-        let open = || Ok::<_, std::convert::Infallible>(Arc::new(self.open_stripe(id)));
+        let open = || Ok::<_, !>(Arc::new(self.open_stripe(id)));
         let Ok(stripe) = self.open.get_or_insert_with(&id, open);
         stripe
     }

@@ -262,7 +262,7 @@ impl<'a> Run<'a> {
         for level in by_depth(ready).rev() {
             let Ok(()) = each_side_by_side(level, |(path, (is, was))| {
                 self.record(path, self.finish_directory(path, is, was));
-                Ok::<(), std::convert::Infallible>(())
+                Ok::<(), !>(())
             });
         }
     }

@@ -37,7 +37,7 @@ pub struct Undo {
 
 impl Default for Undo {
     fn default() -> Self {
-        let now = jiff::Zoned::now().strftime("%Y%m%d-%H%M%S").to_string();
+        let now = jiff::ZonedDateTime::now().strftime("%Y%m%d-%H%M%S").to_string();
         let name = format!("before-rollback-{now}-{:04x}", SystemRandom.u128() as u16);
         Self { name, volumes: BTreeSet::new(), has_snapshot: false, history_at: None }
     }

@@ -521,7 +521,7 @@ fn the_check_notices_every_record_that_is_lost() {
     assert_eq!(check_in_portions(&world.store, 1), Vec::<String>::new());
 
     // Losing a reply, a range, a grant or a member breaks no invariant.
-    let loose = [b'A', b'M', b'Q', b'W', b'Y'];
+    let loose = *b"AMQWY";
     let keys: Vec<Slice> = world.pairs().into_iter().map(|(key, _)| key).collect();
     let mut tried = 0;
     for key in keys.into_iter().filter(|key| !loose.contains(&key[0])) {

@@ -121,7 +121,7 @@ async fn a_page_whose_base_is_gone_is_parked(client: &Client<'_>) {
 async fn a_page_takes_cached_writes_between_those_of_another_mount(client: &Client<'_>) {
     let (ino, other) = (client.closed(&content(PAGE)).await, client.other());
     let (mut ours, theirs) = join!(Page::read(client, ino), other.open(ino));
-    for byte in [b'1', b'2'] {
+    for byte in *b"12" {
         other.write(theirs, 100, &[byte]).await;
         let (by, data) = ((ours.1, Route::Cached), vec![byte].into());
         client.fs.write_after(None, by, Place::At(4), data, false).await.unwrap();

@@ -77,7 +77,7 @@ impl Replaced {
     pub(super) fn runs(&self) -> Result<Vec<(i64, OsString)>, PathError> {
         let time = |name: &OsStr| {
             let (time, _) = strtime::BrokenDownTime::parse_prefix(NAME, name.to_str()?).ok()?;
-            let utc = time.to_datetime().ok()?.to_zoned(jiff::tz::TimeZone::UTC).ok()?;
+            let utc = time.to_datetime().ok()?.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok()?;
             Some(utc.timestamp().as_second()).filter(|time| !self.is_own || *time != self.began)
         };
         let names = self.dir.names()?.into_iter();

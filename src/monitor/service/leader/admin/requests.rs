@@ -250,7 +250,7 @@ impl Leadership {
     /// The path of a volume from the root; `None` when it is gone.
     pub(crate) fn volume_path(&self, id: VolumeId) -> Result<Option<String>, Refusal> {
         let path = query::path(&*self.store, id.directory())?;
-        Ok(path.map(|path| String::from_utf8_lossy(&path).into_owned()))
+        Ok(path.map(String::from_utf8_lossy_owned))
     }
 
     /// Updates the placement map before answering, so that clients then see the changed volume.

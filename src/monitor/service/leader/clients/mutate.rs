@@ -9,7 +9,6 @@
 //! other sessions may be waiting for ([`order`]). A change does not wait for the outcome of the
 //! previous one, unless it must wait for a holder or the previous one may take several commands.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -104,7 +103,7 @@ impl Leadership {
         let fence = tokio::select! {
             biased;
             fence = self.fence(session, op, turn) => fence?,
-            never = self.excuse(session), if matches!(op, Op::Steps(_)) => match never {},
+            never = self.excuse(session), if matches!(op, Op::Steps(_)) => never,
         };
         let volumes_stay = self.new_volume.read().await;
         if !self.state.lock().callers.contains_key(&session) {
@@ -138,7 +137,7 @@ impl Leadership {
 
     /// Keeps a session from counting as stuck. Its deferred operations may wait for a silent
     /// session, and everything that it gives back waits behind them.
-    async fn excuse(&self, session: SessionId) -> Infallible {
+    async fn excuse(&self, session: SessionId) -> ! {
         loop {
             tokio::time::sleep(EXCUSE_INTERVAL).await;
             self.state.lock().sessions.progressed(session, self.clock.monotonic());

@@ -27,7 +27,7 @@ pub(crate) struct Pins {
     /// Each session's open inodes, with the generation of the newest open.
     sessions: HashMap<SessionId, HashMap<Ino, u64>>,
     /// The sessions that have each inode open. There is usually only one.
-    pinners: HashMap<Ino, SmallVec<[SessionId; 1]>>,
+    pinners: HashMap<Ino, SmallVec<SessionId, 1>>,
     fences: HashMap<Ino, u32>,
     /// The newest closed generation of each inode and session: first since `turned`, then in the
     /// period before.
