@@ -39,9 +39,9 @@ SHARED_STEPS = {
     "wifi": steps.wifi,
     "delay": steps.delay,
     "idle": steps.idle,
-    "writers": steps.writers,
 }
 SEPARATE_STEPS = {
+    "writers": steps.writers.__doc__,
     "fast-link": "Runs films at 2.5 Gbit/s.",
     "six-nodes": "Runs films on six nodes.",
     "away": steps.away.__doc__,
@@ -135,6 +135,8 @@ def plan(system: System, names: list[str], mbit: int) -> list[Trial]:
     """Divides the chosen steps among clusters."""
     shared = [step for name, step in SHARED_STEPS.items() if name in names]
     trials = [Trial(system, shared, mbit)] if shared else []
+    if "writers" in names:
+        trials.append(Trial(system, [steps.writers], mbit))
     if "fast-link" in names:
         trials.append(Trial(system, [steps.films], 2500, "at 2.5 Gbit/s: "))
     if "six-nodes" in names:

@@ -1,11 +1,12 @@
 """The workloads. Changing one makes its figures incomparable with earlier ones."""
 
+import multiprocessing
 import os
 import random
 import sqlite3
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
@@ -153,11 +154,12 @@ def wifi(bench: Bench) -> None:
     network.set_speed(bench.desktop, 50)
     record("read the first 4 MiB of a file", read_song("count=32"))
     record("then 128 KiB from its end", read_song("skip=511"))
-    with ThreadPoolExecutor() as pool:
-        copy = pool.submit(duration, lambda: write(bench.here / "up/film", 200))
+    # Each job has its own process. Otherwise `ls` would inherit and close the copy's descriptor.
+    with ProcessPoolExecutor(3, multiprocessing.get_context("fork")) as pool:
+        copy = pool.submit(duration, partial(write, bench.here / "up/film", 200))
         time.sleep(3)
-        saving = pool.submit(duration, lambda: save(bench.here))
-        listing = pool.submit(duration, lambda: run("ls", "-l", bench.elsewhere / "up"))
+        saving = pool.submit(duration, partial(save, bench.here))
+        listing = pool.submit(duration, partial(run, "ls", "-l", bench.elsewhere / "up"))
         record("save a file beside a copy", saving.result())
         record("`ls -l` from another machine", listing.result())
         record("that copy of 200 MiB", copy.result())
