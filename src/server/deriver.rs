@@ -42,9 +42,18 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between attempts to connect.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A data shard that other servers may fetch.
+struct Source {
+    /// The name of the client that has put it.
+    writer: String,
+    shard: ShardId,
+    passcode: Passcode,
+    image: Bytes,
+}
+
 pub(super) struct Deriver {
-    /// The shards that other servers may fetch, oldest first.
-    sources: Arc<Mutex<VecDeque<(ShardId, Passcode, Bytes)>>>,
+    /// Oldest first.
+    sources: Arc<Mutex<VecDeque<Source>>>,
     permits: Semaphore,
     peers: Mutex<BTreeMap<ServerId, Connection>>,
     /// Notified when a derive lacks a connection.
@@ -60,31 +69,38 @@ impl Deriver {
     }
 
     /// Keeps a data shard for the servers that will derive its stripe's parity.
-    pub(super) fn keep(&self, shard: ShardId, passcode: Passcode, image: Bytes) {
+    pub(super) fn keep(&self, writer: &str, shard: ShardId, passcode: Passcode, image: Bytes) {
         if self.peers.lock().is_empty() && self.permits.available_permits() > 0 {
             // This server will soon be asked to derive, too.
             self.lacks_peer.notify_one();
         }
         let mut kept = self.sources.lock();
-        kept.push_back((shard, passcode, image));
-        while kept.iter().map(|(.., image)| image.len()).sum::<usize>() > SOURCE_BYTES_MAX {
+        kept.push_back(Source { writer: writer.to_owned(), shard, passcode, image });
+        while kept.iter().map(|it| it.image.len()).sum::<usize>() > SOURCE_BYTES_MAX {
             kept.pop_front();
         }
         let sources = Arc::clone(&self.sources);
         task::spawn(async move {
             sleep(SOURCE_KEPT).await;
-            sources.lock().retain(|(other, ..)| *other != shard);
+            sources.lock().retain(|it| it.shard != shard);
         });
     }
 
     pub(super) fn source(&self, shard: ShardId, passcode: Passcode) -> Result<Bytes, Refusal> {
         let sources = self.sources.lock();
-        let found = sources.iter().find(|kept| (kept.0, kept.1) == (shard, passcode));
-        found.map(|(.., image)| remembered(image.clone())).ok_or(Refusal::NotFound)
+        let found = sources.iter().find(|it| (it.shard, it.passcode) == (shard, passcode));
+        found.map(|it| remembered(it.image.clone())).ok_or(Refusal::NotFound)
+    }
+
+    /// Returns how many clients besides `writer` have recently put sources.
+    fn other_writers(&self, writer: &str) -> usize {
+        let sources = self.sources.lock();
+        let others = sources.iter().map(|it| it.writer.as_str()).filter(|it| *it != writer);
+        BTreeSet::from_iter(others).len()
     }
 
     /// Returns the image of the wanted shard.
-    pub(super) async fn derive(&self, wanted: Derive) -> Result<Bytes, Refusal> {
+    pub(super) async fn derive(&self, writer: &str, wanted: Derive) -> Result<Bytes, Refusal> {
         let Derive { shard, hash, passcode, sources } = wanted;
         if sources.len() > usize::from(DATA_SHARDS_MAX) {
             return Err(Refusal::Malformed);
@@ -95,6 +111,11 @@ impl Deriver {
             self.lacks_peer.notify_one();
             return Err(Refusal::Declined);
         };
+        // With as many writers as servers, a server's link is already as busy as a writer's.
+        let other_servers = self.peers.lock().len();
+        if self.other_writers(writer) >= other_servers {
+            return Err(Refusal::Crowded);
+        }
         sometimes!("a server fetches data shards");
         let fetches = (0..).zip(&peers).map(|(index, peer)| {
             fetch(peer, Request::Fetch(ShardId { index: ShardIndex(index), ..shard }, passcode))
@@ -139,4 +160,22 @@ async fn fetch(peer: &Connection, request: Request) -> Result<Bytes, Refusal> {
         return Err(Refusal::NotFound);
     };
     matches!(decode(&header), Ok(Response::Image)).then_some(image).ok_or(Refusal::NotFound)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use okapifs_protocol::types::StripeId;
+
+    #[tokio::test(start_paused = true)]
+    async fn other_writers_count_once_each_and_only_while_they_copy() {
+        let deriver = Deriver::new(false);
+        for (stripe, writer) in (0..).zip(["a", "b", "b", "c"]) {
+            let shard = ShardId { stripe: StripeId(stripe), index: ShardIndex(0) };
+            deriver.keep(writer, shard, Passcode(1), Bytes::new());
+        }
+        assert_eq!(["a", "d"].map(|writer| deriver.other_writers(writer)), [2, 3]);
+        sleep(2 * SOURCE_KEPT).await;
+        assert_eq!(deriver.other_writers("a"), 0);
+    }
 }

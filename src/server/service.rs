@@ -97,11 +97,12 @@ impl Service {
             Request::Put(id) => self.put(asker, id, async { Ok(payload) }).await?,
             Request::PutSource(id, passcode) => {
                 let stored = self.put(asker, id, async { Ok(payload.clone()) }).await?;
-                self.shared.deriver.keep(id, passcode, payload);
+                self.shared.deriver.keep(&asker.identity.name, id, passcode, payload);
                 stored
             }
             Request::Derive(wanted) => {
-                self.put(asker, wanted.shard, self.shared.deriver.derive(wanted)).await?
+                let (shard, writer) = (wanted.shard, &asker.identity.name);
+                self.put(asker, shard, self.shared.deriver.derive(writer, wanted)).await?
             }
             Request::Fetch(id, passcode) if asker.identity.role == Role::Server => {
                 return Ok((Response::Image, self.shared.deriver.source(id, passcode)?));

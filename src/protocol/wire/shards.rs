@@ -150,6 +150,10 @@ pub enum Refusal {
     /// The server does not derive this shard now, and the caller should put it.
     #[error("the server does not derive shards at the moment")]
     Declined,
+    /// So many mounts are copying that the servers' links are the bottleneck, and derives only add
+    /// to their load.
+    #[error("too many mounts are copying for the server to derive shards")]
+    Crowded,
 }
 
 /// The result of verifying one shard.
