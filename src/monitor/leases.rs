@@ -19,6 +19,9 @@
 //! A returned lease can cross a new grant on the network. So a lease stays if it is newer than the
 //! latest stamp that the client had seen when it returned the lease.
 //!
+//! A lease is **idle** if it was granted more than [`IDLE_AGE`] ago. A program that has scanned a
+//! tree once leaves such leases behind, and they are no sign that anyone still uses the tree.
+//!
 //! The table lasts for one leadership and is not replicated. Clients drop their caches before they
 //! attach to another leader, so a new leader starts with an empty table, however many files there
 //! are.
@@ -26,6 +29,7 @@
 //! [`told_of`]: okapifs_protocol::wire::leases::told_of
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::time::Duration;
 
 use okapifs_protocol::types::{Ino, LeaseStamp, SessionId};
 
@@ -36,6 +40,7 @@ const SESSION_MAX: usize = 1 << 18;
 const TERM_SHIFT: u32 = 40;
 /// How many of the latest changes are remembered.
 const CHANGES_MAX: usize = 8192;
+const IDLE_AGE: Duration = Duration::from_secs(10);
 
 /// The shared leases of all sessions during one leadership. The module's documentation explains the
 /// protocol.
@@ -49,6 +54,10 @@ pub struct Leases {
     /// The number of changes in progress for each fenced inode.
     fences: HashMap<Ino, u32>,
     changes: Changes,
+    /// Samples of the time and the clock, covering the last [`IDLE_AGE`].
+    samples: VecDeque<(Duration, LeaseStamp)>,
+    /// Leases up to this stamp are idle.
+    idle: LeaseStamp,
 }
 
 /// The stamps of the most recent changes to inodes.
@@ -65,8 +74,22 @@ impl Leases {
     pub fn new(term: u64) -> Self {
         let clock = LeaseStamp(term << TERM_SHIFT);
         let changes = Changes { forgotten: clock, ..Changes::default() };
-        let (sessions, holders, fences) = Default::default();
-        Self { clock, sessions, holders, fences, changes }
+        let (sessions, holders, fences, samples) = Default::default();
+        Self { clock, sessions, holders, fences, changes, samples, idle: clock }
+    }
+
+    /// Lets the leases age. The leader calls this several times a second.
+    pub(crate) fn tick(&mut self, now: Duration) {
+        self.samples.push_back((now, self.clock));
+        while let Some((_, stamp)) = self.samples.pop_front_if(|(then, _)| *then + IDLE_AGE <= now)
+        {
+            self.idle = stamp;
+        }
+    }
+
+    pub(crate) fn is_idle(&self, (ino, session): (Ino, SessionId)) -> bool {
+        let given = self.sessions.get(&session).and_then(|leases| leases.get(&ino));
+        given.is_some_and(|given| *given <= self.idle)
     }
 
     /// Returns the current stamp of this table's logical clock.
@@ -209,6 +232,19 @@ mod tests {
         assert_eq!(leases.held_by_others(ONE, &[DIR]), []);
         assert_eq!(leases.held_by_others(TWO, &[DIR]), [(DIR, ONE)]);
         assert_eq!(leases.count(), 2);
+    }
+
+    #[test]
+    fn a_lease_is_idle_until_it_is_granted_again() {
+        let mut leases = Leases::new(3);
+        assert!(leases.grant(ONE, FILE, leases.now()));
+        leases.tick(Duration::ZERO);
+        assert!(leases.grant(ONE, DIR, leases.now()));
+        leases.tick(IDLE_AGE / 2);
+        assert!(!leases.is_idle((FILE, ONE)));
+        leases.tick(IDLE_AGE);
+        assert!(leases.is_idle((FILE, ONE)) && !leases.is_idle((DIR, ONE)));
+        assert!(leases.grant(ONE, FILE, leases.now()) && !leases.is_idle((FILE, ONE)));
     }
 
     #[test]

@@ -104,6 +104,7 @@ async fn keep_time(leader: &Leadership) {
             }
             last = now;
             state.servers.tick(now);
+            state.leases.tick(now);
             state.loads.expire(now);
             state.sessions.condemn_expired(now)
         };

@@ -1,8 +1,8 @@
 //! Decides whether a session may get a delegation of an existing directory.
 //!
 //! The holder changes and removes entries before the monitors hear of it, so no other session may
-//! have cached the directory or anything in it. Leases are not recalled to make a delegation
-//! possible: if another session has one, the request is refused.
+//! have cached the directory or anything in it. The leader recalls other sessions' [idle
+//! leases](crate::leases) to make a delegation possible. If one is not idle, it refuses the request.
 //!
 //! The directory itself is fenced, as for any change. Its entries are not: the leader grants the
 //! delegation first, and then checks for leases on them. A query does the reverse: it grants its
@@ -39,7 +39,8 @@ impl Leadership {
         Ok(())
     }
 
-    /// Returns true if no other session has a lease on any entry of the directory.
+    /// Recalls the idle leases on a directory's entries. Returns true if no other session has a
+    /// lease on any entry afterwards.
     pub(super) async fn is_alone_in(&self, session: SessionId, dir: Ino) -> Result<bool, Refusal> {
         if !self.state.lock().leases.have_others_any(session) {
             return Ok(true);
@@ -51,10 +52,8 @@ impl Leadership {
             else {
                 return Ok(false);
             };
-            let is_shared = {
-                let state = self.state.lock();
-                entries.iter().any(|entry| state.leases.is_common(session, entry.ino))
-            };
+            let inos: Vec<Ino> = entries.iter().map(|entry| entry.ino).collect();
+            let is_shared = !self.recall_idle_leases(session, &inos).await?;
             match entries.last() {
                 Some(last) if !end && !is_shared => after = last.next,
                 _ => return Ok(!is_shared),

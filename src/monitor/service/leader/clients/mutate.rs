@@ -135,9 +135,9 @@ impl Leadership {
         Ok(accepted.ok().transpose()?.is_none())
     }
 
-    /// Keeps a session from counting as stuck. Its deferred operations may wait for a silent
-    /// session, and everything that it gives back waits behind them.
-    async fn excuse(&self, session: SessionId) -> ! {
+    /// Keeps a session from counting as stuck. Its deferred operations or its request for a
+    /// delegation may wait for a silent session, and what it gives back waits behind them.
+    pub(super) async fn excuse(&self, session: SessionId) -> ! {
         loop {
             tokio::time::sleep(EXCUSE_INTERVAL).await;
             self.state.lock().sessions.progressed(session, self.clock.monotonic());

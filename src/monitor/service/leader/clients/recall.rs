@@ -163,10 +163,19 @@ impl Leadership {
         if let Op::Lock(SetLock { request, ticket: None }) = op {
             self.check_locks(session, request).await?;
         }
-        if op.wanted_directory().is_some() {
-            // A delegation recalls nothing from other sessions.
+        if let Some(dir) = op.wanted_directory() {
+            // Any other lease makes the leader refuse the delegation.
+            if !self.state.lock().contended.contains(dir, self.clock.monotonic()) {
+                self.recall_idle_leases(session, &[dir]).await?;
+            }
             return Fence::new(self, op);
         }
+        // Workers take jobs by renaming files, and one that waits for a job has an idle lease. So
+        // any recall for a rename keeps the next renames synchronous.
+        let contention = match op {
+            Op::Rename(_) => Contention::Always,
+            _ => Contention::UnlessIdle,
+        };
         let touched = || grants::touched_by_op(&*self.store, op);
         loop {
             if let Some(turn) = turn {
@@ -181,7 +190,8 @@ impl Leadership {
                 continue;
             }
             let mut fence = Fence::new(self, op)?;
-            let is_free = self.wait_for_leases(session, &fence.changed, touched).await?;
+            let is_free =
+                self.wait_for_leases(session, &fence.changed, touched, contention).await?;
             if is_free
                 && (!grants::names_anything(op) || fence.fence_opens(op)?)
                 && turn.map_or(Ok(true), Turn::take)?
@@ -200,7 +210,7 @@ impl Leadership {
         self.wait_for_holders(NOBODY, || Ok(vec![directory])).await?;
         let fence = Fence::around(self, vec![directory]);
         // A session that gets the delegation again meanwhile creates nothing in the directory.
-        self.wait_for_leases(NOBODY, &fence.changed, || Ok(Vec::new())).await?;
+        self.wait_for_leases(NOBODY, &fence.changed, || Ok(Vec::new()), Contention::Never).await?;
         Ok(fence)
     }
 
@@ -218,7 +228,7 @@ impl Leadership {
 
     /// Returns when no other session has the lock delegation of a file.
     pub(super) async fn recall_locks(&self, session: SessionId, ino: Ino) -> Result<(), Refusal> {
-        let mut waiting = Waiting { leader: self, caller: session, recalled: BTreeSet::new() };
+        let mut waiting = Waiting::new(self, Contention::Never);
         self.wait_past(|in_the_way| {
             *in_the_way = Some(ino);
             let holder = locks::delegate_of(&*self.store, ino)?.filter(|it| *it != session);
@@ -302,7 +312,8 @@ impl Leadership {
         session: SessionId,
         mut touched: impl FnMut() -> Result<Vec<Ino>, StoreError>,
     ) -> Result<(), Refusal> {
-        let mut waiting = Waiting { leader: self, caller: session, recalled: BTreeSet::new() };
+        let contention = if session == NOBODY { Contention::Never } else { Contention::Always };
+        let mut waiting = Waiting::new(self, contention);
         self.wait_past(|in_the_way| {
             let inos = touched()?;
             let held = grants::held_by_others(&*self.store, session, &inos)?;
@@ -321,8 +332,9 @@ impl Leadership {
         session: SessionId,
         changed: &[Ino],
         touched: impl Fn() -> Result<Vec<Ino>, StoreError>,
+        contention: Contention,
     ) -> Result<bool, Refusal> {
-        let mut waiting = Waiting { leader: self, caller: session, recalled: BTreeSet::new() };
+        let mut waiting = Waiting::new(self, contention);
         self.wait_past(|in_the_way| {
             let inos = touched()?;
             if !grants::held_by_others(&*self.store, session, &inos)?.is_empty() {
@@ -336,17 +348,57 @@ impl Leadership {
         })
         .await
     }
+
+    /// Recalls other sessions' leases on these inodes, for as long as all of them are idle. Returns
+    /// true if none is left.
+    pub(super) async fn recall_idle_leases(
+        &self,
+        session: SessionId,
+        inos: &[Ino],
+    ) -> Result<bool, Refusal> {
+        let mut waiting = Waiting::new(self, Contention::Never);
+        let recalled = self.wait_past(|in_the_way| {
+            let state = self.state.lock();
+            let leased = state.leases.held_by_others(session, inos);
+            if !leased.iter().all(|lease| state.leases.is_idle(*lease)) {
+                return Ok(Some(false));
+            }
+            drop(state);
+            // Clients return leases in the order of the recalls.
+            *in_the_way = leased.iter().map(|(ino, _)| *ino).max();
+            waiting.recall(&[], &leased);
+            Ok(leased.is_empty().then_some(true))
+        });
+        tokio::select! {
+            biased;
+            recalled = recalled => recalled,
+            never = self.excuse(session) => never,
+        }
+    }
+}
+
+/// Which recalls make an inode [contended](crate::service::leader::state::contended).
+#[derive(Clone, Copy)]
+enum Contention {
+    /// A snapshot, for example, is no sign of sharing.
+    Never,
+    UnlessIdle,
+    Always,
 }
 
 /// A call that waits for other sessions. Dropping it withdraws its recalls, so that those sessions
 /// no longer count as blocking it.
 struct Waiting<'a> {
     leader: &'a Leadership,
-    caller: SessionId,
+    contention: Contention,
     recalled: BTreeSet<(Ino, SessionId)>,
 }
 
-impl Waiting<'_> {
+impl<'a> Waiting<'a> {
+    fn new(leader: &'a Leadership, contention: Contention) -> Self {
+        Self { leader, contention, recalled: BTreeSet::new() }
+    }
+
     /// Recalls these exclusive grants and shared leases, and withdraws this call's other recalls.
     fn recall(&mut self, held: &[(Ino, SessionId)], leased: &[(Ino, SessionId)]) {
         if held.is_empty() && leased.is_empty() && self.recalled.is_empty() {
@@ -372,8 +424,12 @@ impl Waiting<'_> {
         }
         for &(ino, session) in wanted.difference(&self.recalled) {
             state.sessions.recalled(session, ino, now);
-            // A snapshot or another command of an administrator is no sign of sharing.
-            if self.caller != NOBODY {
+            let is_shared = match self.contention {
+                Contention::Never => false,
+                Contention::UnlessIdle => !state.leases.is_idle((ino, session)),
+                Contention::Always => true,
+            };
+            if is_shared {
                 state.contended.note(ino, now);
             }
         }

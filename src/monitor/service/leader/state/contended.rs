@@ -1,4 +1,5 @@
-//! Tracks inodes that were recently recalled from one session for another.
+//! Tracks inodes that were recently recalled from one session for another. The recall of an
+//! [idle lease](crate::leases) counts only for a rename.
 //!
 //! Such a directory is not delegated: the other sessions would recall it again at once, and would
 //! have to wait if its holder died. Also, where hosts take jobs by renaming files, each rename must
