@@ -50,8 +50,7 @@ pub struct DeferredOps {
     busy: Vec<Busy>,
     /// The number of removals and renames in a row, minus those already used to justify a scan.
     run: i64,
-    /// Whether a deferred operation in this run has removed a directory. If no directory can be
-    /// delegated, none is requested in advance.
+    /// Whether this run has removed a directory.
     is_run_of_tree: bool,
     unsaved: VecDeque<Unsaved>,
     saved: DeferredSeq,
@@ -92,6 +91,13 @@ impl Delegation {
             reason: Reason::New,
             changed: now,
             is_under_quota: false,
+        }
+    }
+
+    /// Records that a program has begun to change the directory.
+    fn reach(&mut self) {
+        if self.reason == Reason::Ahead {
+            self.reason = Reason::Emptied;
         }
     }
 }
@@ -240,9 +246,7 @@ impl DeferredOps {
         self.note_change(op.left().is_some(), now);
         let entry = self.dirs.get_mut(&dir).expect("it was allowed");
         entry.changed = now;
-        if entry.reason == Reason::Ahead {
-            entry.reason = Reason::Emptied;
-        }
+        entry.reach();
         let shown_by = [op.ino(), dir, entry.parent];
         match &op {
             DeferredOp::Make { create, .. } if create.wants_delegation() => {
@@ -311,6 +315,10 @@ impl DeferredOps {
             {
                 self.dirs.entry(ino).and_modify(|entry| entry.changed = now);
             }
+        }
+        if let (Op::Rmdir { parent, .. }, Some(_)) = (op, reply) {
+            self.is_run_of_tree = true;
+            self.dirs.entry(*parent).and_modify(Delegation::reach);
         }
         match (op, reply) {
             (Op::Create(_), Some(Reply::HeldDirectory(_))) => {}

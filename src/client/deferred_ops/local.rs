@@ -83,10 +83,7 @@ impl Fs {
         is_directory: bool,
     ) -> Option<Ino> {
         let is_fit = |attr: &Attr| match attr.kind {
-            FileKind::Directory => {
-                is_directory
-                    && self.session.deferred.lock().is_delegated(attr.ino, self.session.id())
-            }
+            FileKind::Directory => is_directory,
             _ => !is_directory && self.is_file_state(attr.ino, is_closed_and_saved),
         };
         let attr = self.find_delegated(parent, name, is_fit).await?;
@@ -155,13 +152,19 @@ impl Fs {
             return None;
         }
         // On a restricted client, programs may rely on synchronous renames to claim jobs.
-        if !self.session.is_unrestricted()
-            || !queue.lock().asks_for(&dir, session, self.session.monotonic())
-        {
+        let may_ask = self.session.is_unrestricted();
+        let asks = may_ask && queue.lock().asks_for(&dir, session, self.session.monotonic());
+        // A directory needs its own delegation too, and has none if nothing was removed from it.
+        let lacks_own =
+            attr.kind == FileKind::Directory && !queue.lock().is_delegated(attr.ino, session);
+        let mut asked = match asks || (may_ask && lacks_own) {
+            true => self.delegations_ahead(session),
+            false => Vec::new(),
+        };
+        asked.extend(asks.then_some(parent));
+        if asked.is_empty() {
             return queue.lock().is_delegated(parent, session).then_some(attr);
         }
-        let mut asked = self.delegations_ahead(session);
-        asked.push(parent);
         // The list of deferred operations records the replies.
         let requests = asked.iter().map(|&dir| Op::Hold { dir }).collect();
         drop(self.session.mutate_all(session, requests).await);
