@@ -33,7 +33,7 @@ use super::reader::Reader;
 use super::reply::{Answer, Delivery};
 use super::translate::{self, caller, file_type};
 use super::{content, feed, listings, names};
-use okapifs_client::fs::{Handle, NewInode, Requester, Seek, SetAttr};
+use okapifs_client::fs::{Fs, Handle, NewInode, Requester, Seek, SetAttr};
 use okapifs_client::journal::requests::RESENT;
 use okapifs_protocol::types::gates::{EXECUTE, WRITE};
 use okapifs_protocol::types::{self, Errno, FileKind, LockKind, LockRange};
@@ -464,7 +464,7 @@ impl Filesystem for Adapter {
     fn copy_file_range(
         &self,
         by: &Request,
-        _: INodeNo,
+        source: INodeNo,
         from: FileHandle,
         from_offset: u64,
         node: INodeNo,
@@ -474,6 +474,10 @@ impl Filesystem for Adapter {
         _: CopyFileRangeFlags,
         reply: ReplyCopyFileRange,
     ) {
+        if !Fs::is_worth_sharing(self.ino(source), length) {
+            // The kernel then copies the bytes.
+            return reply.refuse(Errno::NotSupported);
+        }
         // The client halves a range until its extents fit in one command, so this limit bounds the
         // number of attempts. A caller that wants more repeats the call.
         let length = length.min(4 << 30);

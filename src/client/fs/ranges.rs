@@ -22,6 +22,8 @@ use okapifs_protocol::wire::mutations::{CloneRange, Op, Reply};
 /// The number of file bytes in which `lseek` first searches the map for data or a hole. The window
 /// then grows.
 const SEEK_WINDOW: u64 = 256 << 10;
+/// Copying this much through the write buffer is quicker than one wait for the monitors.
+const COPIED_BYTES_MAX: u64 = 64 << 10;
 
 impl Fs {
     /// Reserves, punches or zeroes a range.
@@ -131,6 +133,12 @@ impl Fs {
                 };
             }
         }
+    }
+
+    /// Returns true if a range should share its data, instead of being read and written. A restore
+    /// must take no space, so a snapshot's data is always shared.
+    pub fn is_worth_sharing(from: Ino, length: u64) -> bool {
+        from.is_past() || length > COPIED_BYTES_MAX
     }
 
     /// Copies a range by sharing extents, and returns the number of bytes copied.

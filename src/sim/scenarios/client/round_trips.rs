@@ -17,7 +17,7 @@ use crate::programs::{ROOT, new_inode, set_default_acl};
 use crate::run::scenario;
 use crate::setup;
 use okapifs_client::WalFile;
-use okapifs_client::fs::{Handle, Lock, OpenMode, Requester, SetAttr};
+use okapifs_client::fs::{Fs, Handle, Lock, OpenMode, Requester, SetAttr};
 use okapifs_protocol::types::LockMode::{self, Exclusive, Shared};
 use okapifs_protocol::types::acl::{ACCESS_ACL, Acl};
 use okapifs_protocol::types::{Errno, FileKind, Ino, LockRange, Timestamp};
@@ -48,6 +48,8 @@ stories! { databases_need_few_round_trips:
 
 stories! { work_in_existing_trees_needs_few_round_trips:
     chmod_and_rm,
+    rm_after_a_scan,
+    rm_of_empty_directories,
     overwrite,
     rsync,
     add_files,
@@ -189,6 +191,16 @@ impl<'a> Meter<'a> {
         fs.forget(ino);
     }
 
+    /// Removes the subdirectories of `top`, and their files.
+    async fn empty(&self, top: Ino) {
+        for (name, dir) in self.list(top).await {
+            for (name, _) in self.list(dir).await {
+                self.unlink(dir, &name).await;
+            }
+            self.call(self.client.fs.rmdir(top, name.as_bytes())).await.unwrap();
+        }
+    }
+
     async fn set(&self, ino: Ino, calls: &[SetAttr]) {
         for changes in calls {
             self.call(self.client.fs.setattr(ino, *changes)).await.unwrap();
@@ -304,15 +316,31 @@ async fn chmod_and_rm(client: &Client<'_>) {
     };
     meter.require("chmod -R", MANY_DIRS * FILES, [0.1, 0.1], chmod).await;
     sleep(IDLE).await;
-    let rm = async {
-        for (name, dir) in meter.list(top).await {
-            for (name, _) in meter.list(dir).await {
-                meter.unlink(dir, &name).await;
-            }
-            meter.call(client.fs.rmdir(top, name.as_bytes())).await.unwrap();
-        }
-    };
-    meter.require("rm -r", MANY_DIRS * FILES, [0.0, 0.0], rm).await;
+    meter.require("rm -r", MANY_DIRS * FILES, [0.0, 0.0], meter.empty(top)).await;
+}
+
+/// Another mount has listed the tree once, as a media server does.
+async fn rm_after_a_scan(client: &Client<'_>) {
+    let (meter, other) = (Meter::new(client), client.other());
+    let (top, scanner) = (meter.existing_tree(MANY_DIRS).await, Meter::new(&other));
+    for (_, dir) in scanner.list(top).await {
+        scanner.list(dir).await;
+    }
+    sleep(Duration::from_secs(11)).await;
+    meter.require("rm -r after a scan", MANY_DIRS * FILES, [0.0, 0.0], meter.empty(top)).await;
+    assert_eq!(scanner.list(top).await, []);
+}
+
+async fn rm_of_empty_directories(client: &Client<'_>) {
+    const DIRS: usize = 300;
+    let (meter, top) = (Meter::new(client), client.make_directory().await);
+    for dir in 0..DIRS {
+        meter.mkdir(top, &dir.to_string()).await;
+    }
+    client.fs.sync_all().await.unwrap();
+    sleep(IDLE).await;
+    // Each directory is listed, which is one round trip.
+    meter.require("rm -r of empty directories", DIRS, [1.0, 0.1], meter.empty(top)).await;
 }
 
 async fn overwrite(client: &Client<'_>) {
@@ -367,7 +395,9 @@ async fn cp_within_a_volume(client: &Client<'_>) {
                     .await
                     .unwrap();
                 let (ino, to) = meter.create(new_dir, &name, WRITE_ONLY).await;
-                assert_eq!(meter.call(fs.copy_range(from, 0, to, 0, 400)).await, Ok(400));
+                assert!(!Fs::is_worth_sharing(source, 400));
+                meter.call(client.read(from, 0, 4096)).await;
+                meter.write(to, 0, 400).await;
                 meter.set(ino, &[TOUCH]).await;
                 meter.call(fs.listxattr(source)).await.unwrap();
                 meter
@@ -380,7 +410,7 @@ async fn cp_within_a_volume(client: &Client<'_>) {
             meter.set(new_dir, &[TOUCH, CHMOD]).await;
         }
     };
-    meter.require("cp -a", FEW_DIRS * FILES, [1.0, 1.0], cp).await;
+    meter.require("cp -a", FEW_DIRS * FILES, [0.0, 0.0], cp).await;
 }
 
 async fn untar(client: &Client<'_>, dir: Ino, case: &str) {
