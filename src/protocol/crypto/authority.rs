@@ -78,7 +78,7 @@ impl Authority {
     /// Makes the authority of a new cluster: a new key, and a certificate valid for ten years from
     /// `now`.
     pub fn create(cluster: ClusterId, now: Timestamp) -> Result<Self, AuthorityError> {
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = new_key().map_err(failed)?;
         let mut params = CertificateParams::new([cluster_dns_name(cluster)]).map_err(failed)?;
         params.distinguished_name = common_name(format!("OkapiFS cluster {cluster}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -165,6 +165,12 @@ impl Authority {
     pub fn fingerprint(&self) -> Result<Fingerprint, AuthorityError> {
         fingerprint_of_pem(&self.cert_pem)
     }
+}
+
+/// Generates a key. The curve is named, because recovery notices are verified as P-256, and
+/// rcgen's default has changed before.
+pub(super) fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 /// Monitors, servers and agents accept connections and make them; clients only make them.

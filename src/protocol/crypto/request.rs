@@ -25,7 +25,7 @@ pub struct Request {
 impl NewKey {
     /// Generates a random key.
     pub fn generate() -> Result<Self, AuthorityError> {
-        KeyPair::generate().map(|key| Self { key }).map_err(failed)
+        super::authority::new_key().map(|key| Self { key }).map_err(failed)
     }
 
     /// Returns the private key in PEM. Only its owner may see it.
