@@ -170,7 +170,7 @@ const CASES: &[Case] = &[
             now.servers[0].absence = Some(Absence::DiskAway("/mnt/1".to_owned()));
         },
         Health::Warn,
-        &["server a is down: its disk is missing; mount it (/mnt/1)"],
+        &["server a is down: its disk is missing; mount it on machine host1 (/mnt/1)"],
     ),
     (
         "one is down, and another that is in maintenance is needed now",
