@@ -51,14 +51,16 @@ await browse(0, async (page) => {
 
   for (const unit of ['agent', 'monitor-host3', 'server-host3']) process.kill(pidOf(unit, `${SCRATCH}/host3`), 'SIGKILL');
   await sees(host2, 'leaving no majority of the monitors');
-  process.kill(pidOf('monitor-host2', `${SCRATCH}/host2`), 'SIGSTOP');
+  // The agent hangs too, or it would restart the monitor after ten seconds.
+  const hung = ['agent', 'monitor-host2'].map((unit) => pidOf(unit, `${SCRATCH}/host2`));
+  for (const pid of hung) process.kill(pid, 'SIGSTOP');
   await sees(page, 'The state of the machines is not known');
   assert.equal(await page.getByText(/up, (leader|follower)/).filter({ visible: true }).count(), 0);
   await inspect(page, 'silent-Machines');
   await follow(page, 'Overview');
   await sees(page, /last answer .* ago/);
   assert.equal(await page.getByRole('heading', { name: /Space|Volumes/ }).count(), 0);
-  process.kill(pidOf('monitor-host2', `${SCRATCH}/host2`), 'SIGCONT');
+  for (const pid of hung.toReversed()) process.kill(pid, 'SIGCONT');
   await sees(page, 'Volumes');
   await follow(page, 'Events');
   await sees(page.locator('.event'), 'server-host2: it is in maintenance');
