@@ -29,6 +29,9 @@ use okapifs_runtime::system::beneath::{Dir, PathError, hidden_name, if_there};
 use okapifs_runtime::system::copy::{copy_rights, copy_times, is_allowed, set_mode};
 use okapifs_runtime::system::side_by_side::each_side_by_side;
 
+/// Directories are filled right after they are made, while the mount still has their delegations.
+const DIRECTORIES_AT_ONCE: usize = 64;
+
 /// Applies a plan below `base`. If `top` is a new directory, it gets its name only once it is full.
 pub(super) fn apply(
     plan: &Plan,
@@ -89,12 +92,19 @@ impl<'a> Run<'a> {
         }
         let (dirs, files): (Vec<_>, Vec<_>) =
             plan.steps.iter().partition(|(_, step)| step.wanted.stat.is_dir());
-        for level in by_depth(dirs) {
-            self.each(level, |path, step| self.make_directory(path, step))?;
-        }
         let (links, files): (Vec<_>, Vec<_>) =
             files.into_iter().partition(|(_, step)| matches!(step.action, Action::Link(_)));
-        self.each(spread(files), |path, step| self.restore(path, step))?;
+        let mut files_in: BTreeMap<Option<&Path>, Vec<_>> = BTreeMap::new();
+        files.into_iter().for_each(|file| files_in.entry(file.0.parent()).or_default().push(file));
+        for level in by_depth(dirs) {
+            for batch in level.chunks(DIRECTORIES_AT_ONCE) {
+                self.each(batch.to_vec(), |path, step| self.make_directory(path, step))?;
+                let files =
+                    batch.iter().filter_map(|(dir, _)| files_in.remove(&Some(dir.as_path())));
+                self.each(spread(files.flatten()), |path, step| self.restore(path, step))?;
+            }
+        }
+        self.each(spread(files_in.into_values().flatten()), |path, step| self.restore(path, step))?;
         self.restore_within_quota()?;
         self.each(spread(links), |path, step| self.restore(path, step))
     }
@@ -171,8 +181,10 @@ impl<'a> Run<'a> {
         }
         let (parent, name) = self.parent_of(path)?;
         let from = step.wanted.side(path);
-        // Only a rollback replaces files, and its next run removes leftovers inside its tree.
-        let is_hidden = step.present.is_some() && from.stat.is_file() && path != self.top;
+        // Nobody sees a staged tree. Only a rollback replaces files, and its next run removes
+        // leftovers inside its tree.
+        let is_hidden = from.stat.is_file()
+            && (self.staged.is_some() || (step.present.is_some() && path != self.top));
         let create = if is_hidden { copy_to_hidden } else { copy_file };
         let copy = || replacing(&parent, name, step, |name| create(from, &parent, name));
         let restored = match (&step.action, &step.present) {
@@ -344,9 +356,9 @@ fn by_depth<'a, T>(
 
 /// Orders files so that neighbours are in different directories: the kernel changes only one name
 /// in a directory at a time.
-fn spread<T>(files: Vec<(&PathBuf, T)>) -> Vec<(&PathBuf, T)> {
+fn spread<'a, T>(files: impl IntoIterator<Item = (&'a PathBuf, T)>) -> Vec<(&'a PathBuf, T)> {
     let mut counts: HashMap<Option<&Path>, usize> = HashMap::new();
-    let mut ranked = Vec::with_capacity(files.len());
+    let mut ranked = Vec::new();
     for (path, item) in files {
         let count = counts.entry(path.parent()).or_default();
         *count += 1;

@@ -42,11 +42,15 @@ pub(super) fn copy_file(from: Side<'_>, to: &Dir, name: &OsStr) -> Result<bool, 
     copy_attributes(&from.dir.handle(from.path)?, &new).map_err(to.error(name))
 }
 
-/// Like [`copy_file`] for a regular file, which has its name from the start. That saves a request,
+/// Like [`copy_file`] for a regular file, which has its name from the start. That saves requests,
 /// but a crash leaves a partial file that only its owner can read.
 pub(super) fn copy_to_hidden(from: Side<'_>, to: &Dir, name: &OsStr) -> Result<bool, PathError> {
     let old = from.dir.regular(from.path, OFlags::RDONLY)?;
-    copy_content(&old, &to.create(name)?).map_err(to.error(name))
+    let copied = copy_content(&old, &to.create(name)?);
+    if copied.is_err() {
+        to.remove(name, false)?;
+    }
+    copied.map_err(to.error(name))
 }
 
 /// Gives an existing regular file the old content and attributes. It stays the same inode.
