@@ -40,7 +40,7 @@ pub(crate) struct Shown {
     snapshot: SnapshotId,
     /// When the snapshot was created.
     made: Timestamp,
-    ino: Ino,
+    pub(crate) ino: Ino,
     /// The directory whose snapshots were entered.
     entered: Ino,
     /// Whether the snapshot is the whole mount.
@@ -102,14 +102,14 @@ impl Shown {
         Self { is_mounted: true, ..self }
     }
 
-    fn number(self) -> Ino {
+    pub(crate) fn number(self) -> Ino {
         if self.is_mounted {
             return self.ino.past();
         }
         number(&[self.ino.0, self.snapshot.op.0, self.entered.0])
     }
 
-    fn other(self, ino: Ino) -> Self {
+    pub(crate) fn other(self, ino: Ino) -> Self {
         Self { ino, ..self }
     }
 
@@ -165,7 +165,7 @@ impl SnapshotDirs {
         }
     }
 
-    fn shown(&self, ino: Ino) -> Option<Shown> {
+    pub(crate) fn shown(&self, ino: Ino) -> Option<Shown> {
         if !ino.is_past() {
             return None;
         }

@@ -33,7 +33,7 @@ use super::reader::Reader;
 use super::reply::{Answer, Delivery};
 use super::translate::{self, caller, file_type};
 use super::{content, feed, listings, names};
-use okapifs_client::fs::{Fs, Handle, NewInode, Requester, Seek, SetAttr};
+use okapifs_client::fs::{Handle, NewInode, Requester, Seek, SetAttr};
 use okapifs_client::journal::requests::RESENT;
 use okapifs_protocol::types::gates::{EXECUTE, WRITE};
 use okapifs_protocol::types::{self, Errno, FileKind, LockKind, LockRange};
@@ -474,7 +474,7 @@ impl Filesystem for Adapter {
         _: CopyFileRangeFlags,
         reply: ReplyCopyFileRange,
     ) {
-        if !Fs::is_worth_sharing(self.ino(source), length) {
+        if !self.mine.fs.is_worth_sharing(self.ino(source), self.ino(node), length) {
             // The kernel then copies the bytes.
             return reply.refuse(Errno::NotSupported);
         }

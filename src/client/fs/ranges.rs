@@ -109,6 +109,7 @@ impl Fs {
     pub async fn lseek(&self, handle: Handle, offset: u64, whence: Seek) -> Result<u64, Errno> {
         let (file, _) = self.file_of(handle)?;
         file.when_merged().await;
+        self.map_ahead(file.ino).await;
         let mut at = offset;
         let mut window = SEEK_WINDOW;
         loop {
@@ -135,10 +136,11 @@ impl Fs {
         }
     }
 
-    /// Returns true if a range should share its data, instead of being read and written. A restore
-    /// must take no space, so a snapshot's data is always shared.
-    pub fn is_worth_sharing(from: Ino, length: u64) -> bool {
-        from.is_past() || length > COPIED_BYTES_MAX
+    /// Returns true if a range should share its data, instead of being read and written. Restoring a
+    /// snapshot's data and replacing a file's content must need no space, so those always share.
+    pub fn is_worth_sharing(&self, from: Ino, to: Ino, length: u64) -> bool {
+        let is_empty = |file: Arc<File>| file.state().granted_size() == Ok(0);
+        from.is_past() || length > COPIED_BYTES_MAX || !self.files.find(to).is_some_and(is_empty)
     }
 
     /// Copies a range by sharing extents, and returns the number of bytes copied.

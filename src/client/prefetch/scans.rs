@@ -1,6 +1,6 @@
 //! Feeds the predictors for programs that scan many small files, and acts on them.
 //!
-//! Only inodes under a lease are prefetched. A prefetch therefore never recalls a grant from a
+//! Only inodes under a lease or in a snapshot are prefetched. A prefetch therefore never recalls a grant from a
 //! writing mount, unless the writing began while the request was in flight.
 
 use std::sync::Arc;
@@ -73,12 +73,16 @@ impl Fs {
     /// Called before a read. Fetches the maps of the file and its neighbours together, if the
     /// neighbours seem to be read too.
     pub(crate) async fn map_ahead(&self, ino: Ino) {
-        let first = ino.0 - ino.0 % INODE_RANGE;
-        if !ino.is_past()
-            && lacks_small_map(&self.session, &self.files, ino)
-            && self.ahead.ranges.lock().are_wanted(first)
-        {
-            fetch_maps(&self.session, &self.files, (first..first + INODE_RANGE).map(Ino)).await;
+        if !lacks_small_map(&self.session, &self.files, ino) {
+            return;
+        }
+        let shown = self.session.past.shown(ino);
+        let Ino(real) = shown.map_or(ino, |shown| shown.ino);
+        let first = real - real % INODE_RANGE;
+        if self.ahead.ranges.lock().are_wanted(first) {
+            let known_as = |real| shown.map_or(Ino(real), |shown| shown.other(Ino(real)).number());
+            fetch_maps(&self.session, &self.files, (first..first + INODE_RANGE).map(known_as))
+                .await;
         }
     }
 

@@ -17,10 +17,11 @@ use crate::programs::{ROOT, new_inode, set_default_acl};
 use crate::run::scenario;
 use crate::setup;
 use okapifs_client::WalFile;
-use okapifs_client::fs::{Fs, Handle, Lock, OpenMode, Requester, SetAttr};
+use okapifs_client::fs::{Handle, Lock, OpenMode, Requester, SetAttr};
 use okapifs_protocol::types::LockMode::{self, Exclusive, Shared};
 use okapifs_protocol::types::acl::{ACCESS_ACL, Acl};
 use okapifs_protocol::types::{Errno, FileKind, Ino, LockRange, Timestamp};
+use okapifs_protocol::wire::admin;
 use okapifs_protocol::wire::metadata::Request;
 use okapifs_protocol::wire::mutations::{RenameMode, XattrMode};
 
@@ -54,6 +55,7 @@ stories! { work_in_existing_trees_needs_few_round_trips:
     rsync,
     add_files,
     cp_within_a_volume,
+    backup_of_a_snapshot,
 }
 
 #[test]
@@ -395,9 +397,10 @@ async fn cp_within_a_volume(client: &Client<'_>) {
                     .await
                     .unwrap();
                 let (ino, to) = meter.create(new_dir, &name, WRITE_ONLY).await;
-                assert!(!Fs::is_worth_sharing(source, 400));
+                assert!(!fs.is_worth_sharing(source, ino, 400));
                 meter.call(client.read(from, 0, 4096)).await;
                 meter.write(to, 0, 400).await;
+                assert!(fs.is_worth_sharing(source, ino, 400), "a replacement would need space");
                 meter.set(ino, &[TOUCH]).await;
                 meter.call(fs.listxattr(source)).await.unwrap();
                 meter
@@ -411,6 +414,25 @@ async fn cp_within_a_volume(client: &Client<'_>) {
         }
     };
     meter.require("cp -a", FEW_DIRS * FILES, [0.0, 0.0], cp).await;
+}
+
+async fn backup_of_a_snapshot(client: &Client<'_>) {
+    let meter = Meter::new(client);
+    let top = meter.existing_tree(MANY_DIRS).await;
+    let name = "nightly".to_owned();
+    client.administer(admin::Request::CreateSnapshot { directory: Ino::ROOT, name }).await;
+    let backup = async {
+        let snapshots = meter.lookup(top, ".snapshot").await.unwrap();
+        for (_, dir) in meter.list(meter.lookup(snapshots, "nightly").await.unwrap()).await {
+            for (_, ino) in meter.list(dir).await {
+                let open = client.fs.open(ino, OpenMode { write: false, ..READ_WRITE });
+                let handle = meter.call(open).await.unwrap();
+                assert_eq!(meter.call(client.read(handle, 0, 4096)).await.len(), 400);
+                meter.close(handle).await;
+            }
+        }
+    };
+    meter.require("a backup of a snapshot", MANY_DIRS * FILES, [0.1, 0.0], backup).await;
 }
 
 async fn untar(client: &Client<'_>, dir: Ino, case: &str) {
