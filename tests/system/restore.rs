@@ -1,13 +1,14 @@
 //! Tests of `okapifs restore`: version selection, partial restores and rollback.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::common::cluster::{Cluster, text};
+use crate::common::cluster::{Cluster, OKAPIFS, text};
 use crate::common::daemons::Mount;
 use crate::common::mounts::{shell, shell_as};
 use crate::common::runner::tests;
@@ -22,6 +23,7 @@ tests![
     a_failure_stops_nothing_else_and_is_listed,
     nested_volumes_are_included_or_reported,
     a_restore_that_fits_works_under_a_full_quota,
+    a_restore_removes_what_a_killed_one_has_left,
     sync_and_restore_save_data_despite_fsync_dir_names: Quick,
 ];
 
@@ -272,6 +274,23 @@ fn a_restore_that_fits_works_under_a_full_quota() {
     run(0, &volume, "echo evil 1<> a; okapifs restore a --snapshot S");
     assert_eq!(run(0, &volume, FACTS), before);
     cluster.assert_clean();
+}
+
+fn a_restore_removes_what_a_killed_one_has_left() {
+    let (_cluster, mnt) = cluster();
+    run(0, &mnt, "mkdir t; seq 1000 | split -l 1 -a 3 - t/; okapifs snapshot create S .");
+    let before = run(0, &mnt.join("t"), FACTS);
+    run(0, &mnt, "rm -r t");
+    let mut restore = Command::new(OKAPIFS);
+    restore.args(["restore", "t", "--snapshot", "S"]).current_dir(&mnt);
+    let mut restore = restore.spawn().expect("started");
+    wait_for("the restore has begun", SOON, || fs::read_dir(&mnt).expect("listed").next())
+        .expect("read");
+    restore.kill().expect("killed");
+    restore.wait().expect("ended");
+    run(0, &mnt, "rm -rf t; okapifs restore t --snapshot S");
+    assert_eq!(run(0, &mnt, "ls -A"), "t\n");
+    assert_eq!(run(0, &mnt.join("t"), FACTS), before);
 }
 
 fn a_rollback_leaves_hard_links_outside_alone() {

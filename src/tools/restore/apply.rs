@@ -24,7 +24,7 @@ use super::plan::{Action, Plan, Step};
 use super::report::{Tally, explained};
 use super::stat::Stat;
 use super::tree::Node;
-use super::{Error, Progress, Watcher};
+use super::{Error, Progress, Watcher, staging};
 use okapifs_runtime::system::beneath::{Dir, PathError, hidden_name, if_there};
 use okapifs_runtime::system::copy::{copy_rights, copy_times, is_allowed, set_mode};
 use okapifs_runtime::system::side_by_side::each_side_by_side;
@@ -40,7 +40,7 @@ pub(super) fn apply(
     watcher: Watcher<'_>,
 ) -> Result<Tally, Error> {
     let is_new = |step: &&Step| step.present.is_none() && step.wanted.stat.is_dir();
-    let staged = plan.steps.get(top).filter(is_new).map(|_| hidden_name("restored"));
+    let staged = plan.steps.get(top).filter(is_new).and(top.file_name()).map(staging::name_for);
     let known = plan.parents.iter().map(|(path, (is, _))| (path.as_path(), is.ino));
     let mut run = Run {
         plan,
@@ -167,8 +167,11 @@ impl<'a> Run<'a> {
                 return Ok(());
             }
             let (parent, name) = self.parent_of(path)?;
-            let name = self.staged.as_deref().filter(|_| path == self.top).unwrap_or(name);
-            let ino = parent.make_private(name)?.metadata("")?.ino();
+            let staged = self.staged.as_deref().filter(|_| path == self.top);
+            if staged.is_some() {
+                staging::remove_leftovers(&parent, name)?;
+            }
+            let ino = parent.make_private(staged.unwrap_or(name))?.metadata("")?.ino();
             self.dirs.lock().insert(path, ino);
         }
         self.count(|_| {});

@@ -21,6 +21,7 @@ mod replace;
 mod report;
 mod retention;
 mod snapshots;
+mod staging;
 mod stat;
 mod tree;
 mod undo;
