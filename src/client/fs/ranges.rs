@@ -139,8 +139,11 @@ impl Fs {
     /// Returns true if a range should share its data, instead of being read and written. Restoring a
     /// snapshot's data and replacing a file's content must need no space, so those always share.
     pub fn is_worth_sharing(&self, from: Ino, to: Ino, length: u64) -> bool {
-        let is_empty = |file: Arc<File>| file.state().granted_size() == Ok(0);
-        from.is_past() || length > COPIED_BYTES_MAX || !self.files.find(to).is_some_and(is_empty)
+        let is_new = |file: Arc<File>| {
+            let state = file.state();
+            state.granted_size() == Ok(0) && !state.emptied
+        };
+        from.is_past() || length > COPIED_BYTES_MAX || !self.files.find(to).is_some_and(is_new)
     }
 
     /// Copies a range by sharing extents, and returns the number of bytes copied.

@@ -351,6 +351,7 @@ async fn overwrite(client: &Client<'_>) {
         let ino = meter.lookup(dir, name).await.unwrap();
         let handle = meter.call(client.fs.open(ino, WRITE_ONLY)).await.unwrap();
         meter.set(ino, &[SetAttr { size: Some(0), ..NO_CHANGE }]).await;
+        assert!(client.fs.is_worth_sharing(ino, ino, 300), "`cp` over a file would need space");
         meter.write(handle, 0, 300).await;
         meter.close(handle).await;
     };
