@@ -1,7 +1,7 @@
 //! Feeds the predictors for programs that scan many small files, and acts on them.
 //!
-//! Only inodes under a lease or in a snapshot are prefetched. A prefetch therefore never recalls a grant from a
-//! writing mount, unless the writing began while the request was in flight.
+//! Only inodes under a lease or in a snapshot are prefetched. A prefetch therefore never recalls a
+//! grant from a writing mount, unless the writing began while the request was in flight.
 
 use std::sync::Arc;
 

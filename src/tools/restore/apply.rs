@@ -184,8 +184,8 @@ impl<'a> Run<'a> {
         }
         let (parent, name) = self.parent_of(path)?;
         let from = step.wanted.side(path);
-        // Nobody sees a staged tree. Only a rollback replaces files, and its next run removes
-        // leftovers inside its tree.
+        // A crash may leave a partial file under a hidden name, because the next run removes it:
+        // either with the staging directory, or as a new file inside the tree of a rollback.
         let is_hidden = from.stat.is_file()
             && (self.staged.is_some() || (step.present.is_some() && path != self.top));
         let create = if is_hidden { copy_to_hidden } else { copy_file };

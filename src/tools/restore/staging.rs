@@ -1,8 +1,8 @@
-//! Names the hidden directory in which a tree is restored, and removes those of killed restores.
+//! Names the hidden staging directory of a restore, and removes abandoned staging directories.
 //!
-//! A leftover would use up the quota that the next attempt needs. Each attempt has its own name, so
-//! a restore that is still running can never publish another one's partial tree. It fails instead,
-//! as one of two restores to the same name must.
+//! A restore that is killed leaves its staging directory behind, which counts towards the quota.
+//! The next restore of the same path removes it. If the earlier restore is in fact still running,
+//! it fails. It cannot publish the later restore's partial tree, because each name is random.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
