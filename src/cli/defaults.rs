@@ -19,8 +19,12 @@ pub(super) fn directory() -> anyhow::Result<PathBuf> {
 
 /// Returns the top of the volume that contains [`directory`].
 pub(super) fn volume() -> anyhow::Result<PathBuf> {
-    let start = directory()?;
-    let volume = xattr::get(&start, "user.okapifs.volume")?;
+    volume_of(&directory()?)
+}
+
+/// Returns the top of the volume that contains a directory with an absolute path.
+pub(super) fn volume_of(start: &Path) -> anyhow::Result<PathBuf> {
+    let volume = xattr::get(start, "user.okapifs.volume")?;
     let is_top = |dir: &&Path| xattr::get(dir, "user.okapifs.ino").is_ok_and(|ino| ino == volume);
     let top = start.ancestors().find(is_top).map(Path::to_owned);
     top.context("this mount shows only a part of its volume: name the volume's directory")

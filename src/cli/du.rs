@@ -4,9 +4,11 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
+use okapifs_protocol::wire::quotas::Account;
 use okapifs_protocol::wire::survey::Total;
 use okapifs_runtime::system::beneath::Dir;
 use okapifs_text::{path, print};
+use okapifs_tools::owners;
 use okapifs_tools::survey::usage::Usage;
 
 /// Show the size of each directory, including what only its history holds.
@@ -41,14 +43,18 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     };
     let usage = Usage::of(&Dir::open(&arguments.dir)?, arguments.depth, &go_on)?;
     drop(status);
-    let of_user = |(uid, total): (u32, Total)| (uid.to_string(), json!({ "uid": uid }), total);
+    let of_user = |(uid, total): (u32, Total)| {
+        let name = owners::name(Account::User(uid));
+        let object = json!({ "uid": uid, "name": name });
+        (name.unwrap_or_else(|| uid.to_string()), object, total)
+    };
     let of_directory = |(dir, total): (PathBuf, Total)| {
         let mut object = json!({});
         path::insert(&mut object, "path", &dir);
         (path::quoted(&dir), object, total)
     };
     let (heading, lines): (&str, Vec<(String, Value, Total)>) = match arguments.by_user {
-        true => ("UID", usage.users.into_iter().map(of_user).collect()),
+        true => ("USER", usage.users.into_iter().map(of_user).collect()),
         false => ("DIRECTORY", usage.directories.into_iter().map(of_directory).collect()),
     };
     if arguments.json {

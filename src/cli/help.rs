@@ -13,7 +13,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Inspect data", &["du", "why", "where", "shard"]),
     ("Manage hardware", &["machine", "server", "monitor", "safe-to-stop", "simulate-loss", "lend"]),
     ("Serve containers", &["plugin", "csi"]),
-    ("Manage volumes and encryption", &["volume", "key"]),
+    ("Manage volumes, quotas and encryption", &["volume", "quota", "key"]),
     ("Control access", &["token", "client"]),
 ];
 

@@ -41,6 +41,7 @@ mod notify;
 mod options;
 mod parked;
 mod plugin;
+mod quota;
 mod recover;
 mod rescue;
 mod restore;
@@ -127,6 +128,7 @@ enum Command {
     Client(client::Command),
     #[command(subcommand)]
     Volume(volume::Command),
+    Quota(quota::Arguments),
     #[command(subcommand)]
     Snapshot(snapshot::Command),
     #[command(subcommand)]
@@ -237,6 +239,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Token(command) => token::run(&command, cluster),
         Command::Client(command) => client::run(&command, cluster),
         Command::Volume(command) => volume::run(&command, cluster),
+        Command::Quota(arguments) => quota::run(&arguments, cluster),
         Command::History(arguments) => history::run(&arguments),
         Command::Diff(arguments) => diff::run(&arguments, cluster),
         Command::Du(arguments) => du::run(&arguments),

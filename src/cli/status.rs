@@ -129,7 +129,7 @@ fn trouble(UnitStatus { state, failures, trouble, .. }: &UnitStatus) -> String {
 }
 
 fn show(
-    Report { fleet, outlook, unequal, narrowed, snapshots, .. }: &Report,
+    Report { fleet, outlook, unequal, narrowed, snapshots, quotas, .. }: &Report,
     spare: &str,
     long: bool,
 ) {
@@ -174,6 +174,7 @@ fn show(
         ));
     }
     unequal.iter().for_each(|advice| print::line(&advice.text));
+    admin::quotas::advice(quotas).into_iter().for_each(print::line);
     summary::work(status, outlook).iter().for_each(print::line);
     print::line("");
     print::table(&chosen(tables::monitors(status), &MONITORS, long));

@@ -519,6 +519,7 @@ async fn handle_notices(
             Notice::RecallLocks(ino) => drop(locks.recall(ino)),
             Notice::Inquiry(inquiry) => drop(task::spawn(Arc::clone(&activity).answer(inquiry))),
             Notice::Count => activity.keep_counting(),
+            Notice::Quotas => session.allowances.lock().doubt(),
             Notice::LocksFree(tickets) => locks.waits.free(&tickets),
             Notice::LocksDoubted { ino, doubt } => locks.doubted(ino, doubt),
             // The monitor link has already handled these.

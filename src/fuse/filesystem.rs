@@ -39,6 +39,7 @@ use okapifs_protocol::types::gates::{EXECUTE, WRITE};
 use okapifs_protocol::types::{self, Errno, FileKind, LockKind, LockRange};
 use okapifs_protocol::wire::feed::{ATTRIBUTE, TOUCH_ATTRIBUTE};
 use okapifs_protocol::wire::queries::{EARLIER_PATH_ATTRIBUTE, PRESENT_LINKS_ATTRIBUTE};
+use okapifs_protocol::wire::quotas::OWN_ATTRIBUTE;
 use okapifs_runtime::system::mount_sync::SyncIoctl;
 
 impl Filesystem for Adapter {
@@ -630,6 +631,10 @@ impl Filesystem for Adapter {
             if name == PRESENT_LINKS_ATTRIBUTE.as_bytes() {
                 let links = Box::pin(my.fs.present_links(ino)).await.map(|it| it.to_string());
                 return answer!(reply, links, |links| send_xattr(reply, links.as_bytes(), room));
+            }
+            if name == OWN_ATTRIBUTE.as_bytes() {
+                let quotas = Box::pin(reader.own_quotas(&my, ino)).await;
+                return answer!(reply, quotas, |quotas| send_xattr(reply, &quotas, room));
             }
             if let Some(cursor) = name.strip_prefix(ATTRIBUTE.as_bytes()) {
                 let page = Box::pin(feed::poll(&my, ino, cursor)).await;

@@ -69,8 +69,11 @@ impl Author {
     }
 
     fn takes_set_ids(self) -> bool {
-        self.takes_set_ids
-            .unwrap_or_else(|| Thread::of(self.thread).is_none_or(|thread| thread.uid != 0))
+        self.takes_set_ids.unwrap_or_else(|| !self.is_root())
+    }
+
+    pub(super) fn is_root(self) -> bool {
+        self.uid.or_else(|| Some(Thread::of(self.thread)?.uid)) == Some(0)
     }
 
     pub(super) fn may_change_mode_of(self, attr: &Attr) -> bool {

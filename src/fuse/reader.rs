@@ -121,6 +121,12 @@ impl Reader {
         self.pass_any(my, &[gates], READ).map(|()| path)
     }
 
+    /// Returns the quotas of the caller and of its groups.
+    pub(super) async fn own_quotas(self, my: &Shared, dir: Ino) -> Result<Vec<u8>, Errno> {
+        let groups = Thread::of(self.thread).map(|thread| self.groups(thread));
+        my.fs.own_quotas(dir, self.user_id(), &groups.unwrap_or(Vec::from_iter(self.gid))).await
+    }
+
     /// Returns true if the caller certainly has these permission bits. With `idmap`, only the kernel
     /// knows how the caller's IDs relate to the file's.
     pub(super) fn passes(self, gate: &Gate, bits: u16) -> bool {

@@ -61,7 +61,10 @@ impl Shared {
             Some(_) if is_file() => Some(&owner),
             Some(_) => owner.run_without_grant().await.map(|()| None)?,
         };
-        self.fs.setattr_after(first, ino, changes).await
+        match changes.gid.is_some() && !by.is_root() {
+            true => Box::pin(self.fs.setattr_as_user(first, ino, changes)).await,
+            false => self.fs.setattr_after(first, ino, changes).await,
+        }
     }
 
     /// Serves chown(2) without IDs, which arrives as an empty request. So does the kernel's own

@@ -11,6 +11,10 @@ use super::params::Params;
 use super::traffic::STEP;
 use okapifs_protocol::types::ServerDuty;
 use okapifs_tools::activity::top::grouping;
+use okapifs_tools::admin::quotas;
+
+/// The most quotas that the overview shows.
+const QUOTAS_MAX: usize = 10;
 
 pub(super) async fn status(app: Shared) -> Json<Value> {
     Json(app.status.get().await)
@@ -18,6 +22,17 @@ pub(super) async fn status(app: Shared) -> Json<Value> {
 
 pub(super) async fn volumes(app: Shared) -> Json<Value> {
     Json(app.volumes.get().await)
+}
+
+/// Returns the fullest of the quotas that `okapifs quota` shows to this user on the first mount.
+pub(super) async fn quotas(app: Shared) -> Answer {
+    let Some(mount) = app.host.mounts().into_iter().next() else { return Ok(Json(json!([]))) };
+    let listed = app.mounts.at(mount, |target| {
+        let rows = quotas::at(&target.mountpoint, None);
+        let rows = rows.map_err(|error| Failure::unavailable(format!("{error:#}")))?;
+        Ok(quotas::fullest(rows).iter().take(QUOTAS_MAX).map(quotas::named_json).collect())
+    });
+    listed.await.map(Json)
 }
 
 pub(super) async fn traffic(app: Shared) -> Json<Value> {

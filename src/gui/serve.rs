@@ -109,6 +109,7 @@ fn routes(app: &Arc<App>) -> Router {
         .route("/about", get(about))
         .route("/status", get(cluster::status))
         .route("/volumes", get(cluster::volumes))
+        .route("/quotas", get(cluster::quotas))
         .route("/events", get(cluster::events))
         .route("/who", get(cluster::who))
         .route("/top", get(cluster::top))

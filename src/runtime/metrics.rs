@@ -101,6 +101,17 @@ impl Page {
         figures.into_iter().for_each(|(label, value)| self.figure(name, &[label], value));
     }
 
+    /// Like [`Self::gauges`], for samples with two labels.
+    pub fn gauges_by_pair<'a, V: Display>(
+        &mut self,
+        name: &str,
+        help: &str,
+        figures: impl IntoIterator<Item = ([(&'static str, &'a str); 2], V)>,
+    ) {
+        self.begin(name, "gauge", help);
+        figures.into_iter().for_each(|(labels, value)| self.figure(name, &labels.map(Some), value));
+    }
+
     /// Adds a histogram metric.
     pub fn durations<'a>(
         &mut self,

@@ -12,7 +12,7 @@ use okapifs_protocol::types::{ClientPolicy, ServerChanges, VolumeChanges};
 use okapifs_protocol::wire::deferred_ops::DeferredOp;
 use okapifs_protocol::wire::mutations::{Op, RenameMode};
 use okapifs_protocol::wire::queries::Query;
-use okapifs_protocol::wire::{admin, claims, containers, formats, mirrors, trust};
+use okapifs_protocol::wire::{admin, claims, containers, formats, mirrors, quotas, trust};
 use okapifs_runtime::sim::reached::{fields, option_name, variant_name};
 
 /// Returns the names that a long search must reach.
@@ -64,6 +64,7 @@ fn the_table_lists_every_request_setting_and_option_once() {
         variants::<containers::Request>(),
         variants::<claims::Request>(),
         variants::<claims::Change>(),
+        variants::<quotas::Request>(),
         settings::<VolumeChanges>(),
         settings::<ServerChanges>(),
         settings::<ClientPolicy>(),

@@ -151,8 +151,7 @@ impl Plan {
         };
         let count = 2 + random.below(3) as usize;
         let fits = |spec: &Spec| !shape.avoids_conflicts || spec.takes_locks();
-        // Before level 7, a volume at its quota refuses mapped pages.
-        let suits_level = |spec: &Spec| held_level.is_none() || !spec.maps_beyond_quota();
+        let suits_level = |spec: &Spec| held_level.is_none() || !spec.needs_newest_level();
         let drawn = repeat_with(|| Spec::new(random)).filter(fits).filter(suits_level);
         let programs = Vec::from_iter(drawn.take(count));
         let has_stream = programs.iter().any(|spec| matches!(spec.work, Work::Stream));

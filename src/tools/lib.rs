@@ -9,6 +9,7 @@
 //! | [`activity`] | the locks, waits and load of the programs on all machines |
 //! | [`watch`] | following the changes below a directory, and raising inotify events for them |
 //! | [`metrics`] | collection and export of this machine's metrics |
+//! | [`owners`] | the names of users and groups on this machine |
 //! | [`recover`] | finding the newest state after the monitors are lost, and founding a new group on it |
 //! | [`rescue`] | offline recovery of files from the servers' disks alone |
 
@@ -16,6 +17,7 @@ pub mod activity;
 pub mod admin;
 pub mod metrics;
 pub mod mirror;
+pub mod owners;
 pub mod recover;
 pub mod rescue;
 pub mod restore;

@@ -14,6 +14,7 @@ use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp};
 use okapifs_protocol::wire::deferred_ops::{DeferredOp, Named};
 use okapifs_protocol::wire::mutations::{Create, Op};
 use okapifs_protocol::wire::queries::Query;
+use okapifs_protocol::wire::quotas::Amount;
 use okapifs_runtime::sometimes;
 
 impl Fs {
@@ -30,6 +31,10 @@ impl Fs {
             && self.may_defer();
         let parent = self.session.leases.cache.lock().attr(dir).cloned();
         let Some(parent) = parent.filter(|_| may_defer) else { return Ok(None) };
+        let owners = self.owners_of_new(&parent, (create.uid, create.gid));
+        if !self.has_allowance(owners, Amount::of_file(0)).await {
+            return Ok(None);
+        }
         if parent.xattrs > 0 {
             // This fills the cache. If it fails, the creation cannot be predicted and is sent.
             let query = Query::GetXattr { ino: dir, name: DEFAULT_ACL.to_vec() };

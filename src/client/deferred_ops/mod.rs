@@ -43,5 +43,5 @@ mod bursts;
 pub(super) mod delegations;
 mod local;
 pub(super) mod queue;
-mod quota;
+pub(crate) mod quota;
 pub(super) mod sender;

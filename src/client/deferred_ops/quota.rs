@@ -19,17 +19,22 @@ use okapifs_runtime::task;
 /// How long a removed file may still count against the quota, because its close is reported in the
 /// background.
 const FREEING_TIME: Duration = Duration::from_millis(500);
-const RETRY_DELAY: Duration = Duration::from_millis(20);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Session {
+    /// Returns when the files that this mount has removed will have left their quotas.
+    pub(crate) fn freed_at(&self) -> Option<Duration> {
+        self.deferred.lock().last_removal.map(|at| at + FREEING_TIME)
+    }
+
     /// Sends a creation. It is not refused for inodes that this mount has reserved or just freed.
     pub(crate) async fn create_within_quota(
         self: &Arc<Self>,
         session: SessionId,
-        op: Op,
+        op: &Op,
     ) -> Result<Reply, ChangeError> {
         let mut has_returned = false;
-        let freed_at = self.deferred.lock().last_removal.map(|at| at + FREEING_TIME);
+        let freed_at = self.freed_at();
         loop {
             let is_freeing = Some(self.monotonic()) < freed_at;
             let reply = self.mutate(session, op.clone()).await;

@@ -40,6 +40,7 @@ use crate::file::pin::Pin;
 use crate::file::tenure::Tenure;
 use crate::journal::Journal;
 use crate::losses::file::FileLosses;
+use crate::session::allowances::Owners;
 use crate::session::change_error::ChangeError;
 use crate::session::contact::GrantTerm;
 use okapifs_protocol::types::{
@@ -404,6 +405,11 @@ impl FileState {
             set.apply_to(&mut attr);
         }
         Some(attr)
+    }
+
+    /// Returns the accounts that the file's data counts against, if its attributes are known.
+    pub(crate) fn owners(&self) -> Option<Owners> {
+        self.base_as_set().as_ref().map(Owners::of)
     }
 
     pub(crate) fn privileges(&self) -> Privileges {

@@ -19,6 +19,7 @@ mod kernel_cache;
 mod locks;
 mod names;
 mod prepare;
+mod quotas;
 mod ranges;
 mod referred;
 mod removed;
@@ -86,6 +87,8 @@ pub struct Fs {
     pub(super) reconnector: Arc<Reconnector>,
     status: cluster::LastAnswer,
     outlook: cluster::LastAnswer,
+    /// Held while a user moves a file into a group with a quota, so that the next such call sees it.
+    changing_group: tokio::sync::Mutex<()>,
     started: OnceLock<Started>,
 }
 
@@ -164,6 +167,7 @@ impl Fs {
             reconnector: Arc::clone(parts),
             status: cluster::LastAnswer::default(),
             outlook: cluster::LastAnswer::default(),
+            changing_group: tokio::sync::Mutex::default(),
             started: OnceLock::new(),
         }
     }

@@ -9,6 +9,7 @@ use crate::journal::requests::{self, Step};
 use crate::locks::wal::Database;
 use crate::losses::{Effect, Name};
 use crate::rider::Rider;
+use crate::session::allowances::Owners;
 use crate::session::change_error::ChangeError;
 use crate::session::queries::Writers;
 use crate::session::{unpack, wrong_reply};
@@ -19,6 +20,7 @@ use okapifs_protocol::wire::mutations::{
     Create, Op, Removed, Rename, RenameMode, Reply, TmpFile, Whiteout,
 };
 use okapifs_protocol::wire::queries::{Answer, DirEntry, Query};
+use okapifs_protocol::wire::quotas::Amount;
 
 impl Fs {
     /// Looks up a name in a directory.
@@ -365,12 +367,24 @@ impl Fs {
     }
 
     async fn new_inode(&self, session: SessionId, op: Op) -> Result<Attr, ChangeError> {
-        if let Op::Create(create) = &op
-            && let Some(attr) = self.make_deferred(create, session).await?
-        {
-            return Ok(attr);
+        let deferred = match &op {
+            Op::Create(create) => self.make_deferred(create, session).await?,
+            _ => None,
+        };
+        let attr = match deferred {
+            Some(attr) => attr,
+            None => self.send_creation(session, &op).await?,
+        };
+        self.charge(Owners::of(&attr), Amount::of_file(0));
+        Ok(attr)
+    }
+
+    async fn send_creation(&self, session: SessionId, op: &Op) -> Result<Attr, ChangeError> {
+        let reply = self.session.create_within_quota(session, op).await;
+        if reply == Err(Errno::OverQuota.into()) {
+            Box::pin(self.creation_refused(op)).await;
         }
-        match self.session.create_within_quota(session, op).await? {
+        match reply? {
             Reply::Inode(attr) | Reply::HeldDirectory(attr) | Reply::HeldUnderQuota(attr) => {
                 Ok(attr)
             }

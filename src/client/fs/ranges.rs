@@ -13,11 +13,13 @@ use crate::content::{BLOCK64, block_start};
 use crate::file::{File, FileState};
 use crate::journal::requests::{Receipt, Step, without_receipts};
 use crate::losses::Effect;
+use crate::session::allowances::Owners;
 use crate::session::change_error::ChangeError;
 use crate::session::unpack;
 use okapifs_protocol::types::limits::FILE_BYTES_MAX;
 use okapifs_protocol::types::{Attr, Errno, Ino, SessionId, Timestamp, VolumeId};
 use okapifs_protocol::wire::mutations::{CloneRange, Op, Reply};
+use okapifs_protocol::wire::quotas::Amount;
 
 /// The number of file bytes in which `lseek` first searches the map for data or a hole. The window
 /// then grows.
@@ -93,16 +95,22 @@ impl Fs {
         Ok(())
     }
 
-    /// Fails if the servers lack the space for a range. Nothing is reserved, so other writers may
+    /// Fails if the servers or a quota lack the space for a range. Nothing is reserved, so other writers may
     /// still use up the space.
     async fn check_room(&self, file: &Arc<File>, range: &Range<u64>) -> Result<(), Errno> {
         let attr = self.granted_attr(file).await;
-        let (size, stored) = attr.map_or((0, 0), |attr| (attr.size, attr.stored));
+        let (size, stored) = attr.as_ref().map_or((0, 0), |attr| (attr.size, attr.stored));
         let behind = range.end - size.clamp(range.start, range.end);
         // Within the current size, up to `stored` bytes may be allocated already.
         let before = (range.end - range.start - behind).saturating_sub(stored);
         let room = self.space(file.ino).await?.free_bytes;
-        if behind + before > room { Err(Errno::NoSpace) } else { Ok(()) }
+        match attr {
+            _ if behind + before > room => Err(Errno::NoSpace),
+            Some(attr) => {
+                self.check_allowance(Owners::of(&attr), Amount::of_bytes(behind + before)).await
+            }
+            None => Ok(()),
+        }
     }
 
     /// Finds the next data or the next hole.
@@ -291,6 +299,10 @@ impl Fs {
         }
         prepare(step).await?;
         self.flush_or_fail(to).await?;
+        let owners = to.state().owners().ok_or(ChangeError::TryAgain)?;
+        // The monitors decide, because the range may have holes. Near the limit, this call saves the
+        // owners' other files first, so that the monitors count them.
+        self.has_allowance(owners, Amount::of_bytes(range.length)).await;
         range.mtime = self.session.now();
         let cloned = |state: &mut FileState, attr: Attr| {
             state.set_size(attr.size);
@@ -306,7 +318,14 @@ impl Fs {
                 Err(ChangeError::Failed(Errno::TooBig)) if range.length > BLOCK64 => {
                     range.length = block_start(range.length / 2).max(BLOCK64);
                 }
-                answer => return answer.map(|_| range.length),
+                Err(ChangeError::Failed(Errno::OverQuota)) => {
+                    return Err(self.refuse(owners, Amount::of_bytes(range.length)).into());
+                }
+                answer => {
+                    answer?;
+                    self.charge(owners, Amount::of_bytes(range.length));
+                    return Ok(range.length);
+                }
             }
         }
     }
@@ -345,19 +364,23 @@ impl Fs {
         Ok(self.attr_after_change(attr, session).await)
     }
 
-    /// Refuses to extend a file in a volume that has reached its quota. A mapping could fill the
-    /// new hole, and no quota refuses that.
+    /// Refuses to extend a file whose volume, owner or group has reached its quota. A mapping could
+    /// fill the new hole, and no quota refuses that.
     async fn check_growth(&self, ino: Ino, size: u64) -> Result<(), Errno> {
         let map = self.session.placement();
-        if size == 0 || !map.volumes.iter().any(|volume| volume.is_limited) {
+        let has_quotas = map.volumes.iter().any(|volume| volume.is_limited);
+        if size == 0 || !has_quotas && !self.has_owner_quotas().await {
             return Ok(());
         }
         let attr = self.attr(ino).await?;
-        let grows = attr.size < size && map.volume(attr.volume).is_some_and(|it| it.is_limited);
-        match grows && self.space(ino).await?.free_bytes == 0 {
-            true => Err(Errno::OverQuota),
-            false => Ok(()),
+        if attr.size >= size {
+            return Ok(());
         }
+        let is_limited = map.volume(attr.volume).is_some_and(|it| it.is_limited);
+        if is_limited && self.space(ino).await?.free_bytes == 0 {
+            return Err(Errno::OverQuota);
+        }
+        self.check_allowance(Owners::of(&attr), Amount::of_bytes(BLOCK64)).await
     }
 
     /// Prepares a mappable file for a truncation. The kernel will write the page of the cut block

@@ -15,11 +15,13 @@ use crate::file::{File, FileState};
 use crate::files::OpenFile;
 use crate::journal::requests::{Receipt, Step, without_receipts};
 use crate::losses::Effect;
+use crate::session::allowances::Verdict;
 use crate::session::change_error::ChangeError;
 use crate::write::admission::{Admission, Demand, Earmark};
 use okapifs_protocol::types::level::CTIME_LEVEL;
 use okapifs_protocol::types::limits::FILE_BYTES_MAX;
 use okapifs_protocol::types::{Errno, SessionId, Timestamp};
+use okapifs_protocol::wire::quotas::Amount;
 use okapifs_runtime::sometimes;
 
 /// A write's mtime may be this many seconds ahead of the clock, so that it follows the file's ctime.
@@ -115,6 +117,9 @@ impl Fs {
             || route == Route::WriteBack && !state.takes_whole_pages()
             || self.has_future_ctime(&state)
             || open.has_missed_loss(&state)
+            || route != Route::WriteBack
+                && self.verdict(state.owners()?, Amount::of_bytes(blocks_of(&range)))
+                    != Verdict::Fits
             || !self.flusher.passes_throttle(&mut state, &range)
         {
             return None;
@@ -150,8 +155,11 @@ impl Fs {
             self.save_dirty_attrs(file).await?;
             without_receipts(self.touch(session, file)).await?;
         }
-        let _earmark =
-            self.earmark(file, &range, matches!(route, None | Some(Route::WriteBack))).await?;
+        let is_mapped = matches!(route, None | Some(Route::WriteBack));
+        if !is_mapped {
+            self.check_owners(file, &range).await?;
+        }
+        let _earmark = self.earmark(file, &range, is_mapped).await?;
         // No other write can run, but the flusher may freeze a run whose blocks were buffered a
         // moment ago. The check for missing blocks and the write must therefore happen under one
         // lock.
@@ -194,22 +202,35 @@ impl Fs {
         range: &Range<u64>,
         is_mapped: bool,
     ) -> Result<Option<Earmark>, ChangeError> {
-        let (demand, size) = {
-            let state = file.state();
-            (Demand::of(&state, blocks_of(range)), state.size())
-        };
+        let demand = Demand::of(&file.state(), blocks_of(range));
         let demand = if is_mapped { demand.overdrawing() } else { demand };
         match self.flusher.wait_for_capacity(demand).await {
-            Err(ChangeError::Failed(Errno::OverQuota)) if range.end <= size => {
-                let view = self.reader.view(file, range.clone()).await?;
-                let is_hole = |segment: &Segment| matches!(segment.source, Source::Zeros);
-                if view.segments.iter().any(is_hole) {
-                    return Err(Errno::OverQuota.into());
-                }
+            Err(ChangeError::Failed(Errno::OverQuota)) if self.overwrites(file, range).await? => {
                 self.flusher.wait_for_capacity(demand.overwriting()).await
             }
             admitted => admitted,
         }
+    }
+
+    /// Fails if a write would take the file's owner or group beyond a quota.
+    async fn check_owners(&self, file: &Arc<File>, range: &Range<u64>) -> Result<(), Errno> {
+        let Some(owners) = file.state().owners() else { return Ok(()) };
+        let demand = Amount::of_bytes(blocks_of(range));
+        // The first test spares a database at the limit a flush for each write.
+        let is_allowed = self.verdict(owners, demand) == Verdict::Exceeds
+            && self.overwrites(file, range).await?
+            || self.has_allowance(owners, demand).await
+            || self.overwrites(file, range).await?;
+        if is_allowed { Ok(()) } else { Err(self.refuse(owners, demand)) }
+    }
+
+    /// Returns true if the file has data in the whole range, so that a write there needs no quota.
+    async fn overwrites(&self, file: &Arc<File>, range: &Range<u64>) -> Result<bool, Errno> {
+        if range.end > file.state().size() {
+            return Ok(false);
+        }
+        let view = self.reader.view(file, range.clone()).await?;
+        Ok(!view.segments.iter().any(|segment: &Segment| matches!(segment.source, Source::Zeros)))
     }
 
     /// Clears a range that covers no whole block.

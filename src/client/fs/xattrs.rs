@@ -16,7 +16,8 @@ use okapifs_protocol::types::limits::REVOKED_ATTRIBUTE;
 use okapifs_protocol::types::{Attr, DataVersion, Errno, Extent, FileKind, Ino, Sealing};
 use okapifs_protocol::wire::mutations::{AttrChanges, Op, XattrMode};
 use okapifs_protocol::wire::queries::{Answer, MapSlice, Query};
-use okapifs_protocol::wire::{feed, survey};
+use okapifs_protocol::wire::quotas::POLICY_ATTRIBUTE;
+use okapifs_protocol::wire::{encode, feed, survey};
 use okapifs_runtime::task;
 
 /// The prefix of the virtual attributes.
@@ -32,6 +33,9 @@ const MD5_PORTION: u64 = 4 << 20;
 impl Fs {
     /// Returns the value of an extended attribute, including `user.okapifs.*`.
     pub async fn getxattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>, Errno> {
+        if name == POLICY_ATTRIBUTE.as_bytes() {
+            return Ok(encode(self.session.id_map().policy()));
+        }
         if let Some(ours) = name.strip_prefix(OURS) {
             return self.our_attribute(ino, ours).await;
         }

@@ -114,7 +114,7 @@ impl Reconnector {
     /// Ends a restart after its replay.
     pub(crate) fn restarted(&self) {
         for (_, Reservation(volume)) in self.session.journal.all() {
-            self.flusher.budgets.lock().inherit(volume);
+            self.session.budgets.lock().inherit(volume);
         }
         let session = self.session.clone();
         task::spawn(async move {

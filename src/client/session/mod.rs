@@ -7,9 +7,10 @@
 //!
 //! This file opens, renews and replaces the session, and [`renewals`] decides when to renew.
 //! [`queries`] and [`changes`] send requests in the session, and [`ids`] leases numbers for new
-//! inodes and stripes in advance. [`contact`], [`slots`], [`id_pool`], [`credits`] and
-//! [`id_map`] are pure.
+//! inodes and stripes in advance. [`contact`], [`slots`], [`id_pool`], [`credits`],
+//! [`allowances`] and [`id_map`] are pure.
 
+pub(crate) mod allowances;
 pub(crate) mod change_error;
 mod changes;
 pub(crate) mod contact;
@@ -34,6 +35,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc, watch};
 
+use self::allowances::{Allowances, Charges};
 pub(crate) use self::changes::{Coupling, refused_after_loss};
 use self::contact::{Contact, GrantTerm};
 use self::credits::{Credits, Spent};
@@ -53,6 +55,7 @@ use super::mutex::{Mutex, RwLock, rank};
 use super::net::link::Monitors;
 use super::net::tickets::Tickets;
 use super::snapshot_dir::SnapshotDirs;
+use super::write::core::budget::Budgets;
 use crate::losses::Ledger;
 use okapifs_protocol::types::level::CLUSTER_TIME_LEVEL;
 use okapifs_protocol::types::timing::IDLE_RENEWAL_INTERVAL;
@@ -63,6 +66,7 @@ use okapifs_protocol::wire::claims::Hold;
 use okapifs_protocol::wire::metadata::{
     ClientInfo, Refusal, Renew, Renewed, Request, Response, SessionOpened,
 };
+use okapifs_protocol::wire::quotas::{Amount, Remainders, Writer};
 use okapifs_runtime::clock::Clock;
 use okapifs_runtime::random::{Random, SystemRandom};
 use okapifs_runtime::sometimes;
@@ -104,6 +108,8 @@ pub struct Session {
     stalled: Mutex<Vec<ServerId>>,
     pub tickets: Arc<Tickets>,
     credits: Mutex<Credits>,
+    pub(crate) allowances: Mutex<Allowances>,
+    pub budgets: Arc<Mutex<Budgets, { rank::BUDGETS }>>,
     renewed_at: Mutex<Duration>,
     time: Mutex<ClusterTime>,
 
@@ -164,6 +170,8 @@ impl Session {
             stalled: Mutex::default(),
             tickets: Arc::default(),
             credits: Mutex::default(),
+            allowances: Mutex::default(),
+            budgets: Arc::default(),
             renewed_at: Mutex::default(),
             time: Mutex::default(),
             keys: Mutex::default(),
@@ -314,22 +322,40 @@ impl Session {
         let (sent, spent) = (self.clock.monotonic(), self.credits.lock().spent());
         let renew = Renew { session, placement_version, stalled, tickets };
         let skew_s = self.clock.now().seconds.saturating_sub(self.now().seconds);
+        let (charges, writers) = self.writers();
         let request = match self.has_level(CLUSTER_TIME_LEVEL) {
-            true => Request::TimedRenew { renew, skew_s },
+            true => Request::TimedRenew { renew, skew_s, writers },
             false => Request::Renew(renew),
         };
         match self.monitors.call(&request).await {
-            Response::TimedRenewed(renewed, told) => {
+            Response::TimedRenewed(renewed, told, remainders) => {
+                self.allowances.lock().told(charges, remainders);
                 self.time.lock().learn(told, sent..self.monotonic(), self.clock.now());
                 self.renewed(session, renewed, sent, &spent);
             }
-            Response::Renewed(renewed) => self.renewed(session, renewed, sent, &spent),
+            Response::Renewed(renewed) => {
+                self.allowances.lock().told(charges, Remainders::default());
+                self.renewed(session, renewed, sent, &spent);
+            }
             Response::Refused(Refusal::SessionClosed | Refusal::Revoked) => {
                 self.reopen(session).await;
             }
             other => drop(unexpected(&other)),
         }
         self.contact.send_modify(|contact| contact.answered(sent));
+    }
+
+    /// Returns the users and groups to name in a renewal, and their charges that are saved.
+    fn writers(&self) -> (Charges, Vec<Writer>) {
+        let (id_map, mut charges) = (self.id_map(), self.allowances.lock().ask());
+        let files = self.deferred.lock().unsaved() as u64;
+        let unsaved =
+            |it: Writer| Amount { bytes: self.budgets.lock().uncommitted(it.volume), files };
+        let unsaved = Vec::from_iter(charges.writers().map(unsaved));
+        self.allowances.lock().subtract(&mut charges, &unsaved);
+        let mapped = |it: Writer| Writer { account: it.account.to_cluster(id_map.policy()), ..it };
+        let writers = charges.writers().map(mapped).collect();
+        (charges, writers)
     }
 
     /// Ends the session. Everything must already be committed and released.

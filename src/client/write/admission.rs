@@ -103,7 +103,7 @@ impl Flusher {
         let map = self.session.placement();
         let Some(entry) = map.volume(volume) else { return Admission::Reserve };
         let raw = bytes.saturating_mul(1 + u64::from(entry.width.parity));
-        let mut budgets = self.budgets.lock();
+        let mut budgets = self.session.budgets.lock();
         let kind = entry.room_kind();
         let taken = budgets.raw(&map, kind);
         if taken.saturating_add(raw) > self.session.credit(kind) {
@@ -119,7 +119,7 @@ impl Flusher {
         if !budgets.earmark(volume, self.session.id(), bytes) {
             return Admission::Reserve;
         }
-        Admission::Go(Some(Earmark { budgets: Arc::clone(&self.budgets), volume, bytes }))
+        Admission::Go(Some(Earmark { budgets: Arc::clone(&self.session.budgets), volume, bytes }))
     }
 
     /// Waits until a write is admitted. The caller must hold the earmark until
@@ -162,7 +162,7 @@ impl Flusher {
                     if self.reserve(demand).await? {
                         continue;
                     }
-                    if self.budgets.lock().uncommitted(volume) == 0 {
+                    if self.session.budgets.lock().uncommitted(volume) == 0 {
                         return Err(Errno::OverQuota.into());
                     }
                     self.start_flush_volumes(|other| other == volume);
@@ -183,7 +183,7 @@ impl Flusher {
         loop {
             tokio::time::sleep(RETURN_INTERVAL).await;
             let _one = self.reserving.lock().await;
-            let idle = self.budgets.lock().idle(self.session.id());
+            let idle = self.session.budgets.lock().idle(self.session.id());
             for (volume, asked) in idle {
                 if let Err(errno) = self.ask_monitors(Op::Reserve, volume, asked, 0).await {
                     log::debug!("volume {volume}: a reservation was not given back: {errno}");
@@ -205,7 +205,7 @@ impl Flusher {
                 Errno::Io.into()
             });
         }
-        let asked = self.budgets.lock().ask(volume, bytes);
+        let asked = self.session.budgets.lock().ask(volume, bytes);
         let overdraws = may_overdraw && self.session.has_level(OVERDRAFT_LEVEL);
         let op = if overdraws { Op::Overdraw } else { Op::Reserve };
         self.ask_monitors(op, volume, asked, RESERVE_AHEAD).await
@@ -227,7 +227,7 @@ impl Flusher {
         }
         match reply? {
             Reply::Reserved { bytes } => {
-                Ok(self.budgets.lock().granted(volume, session, asked, bytes))
+                Ok(self.session.budgets.lock().granted(volume, session, asked, bytes))
             }
             _ => Err(wrong_reply().into()),
         }

@@ -94,7 +94,7 @@ impl Flusher {
             return;
         }
         let session = self.session.id();
-        let volumes = self.budgets.lock().reserved_volumes(session);
+        let volumes = self.session.budgets.lock().reserved_volumes(session);
         for volume in volumes {
             let recorded = audit.journal.get(volume.0).map(|Reservation(volume)| volume);
             audit.compare(volume, recorded, Some(volume));

@@ -110,7 +110,7 @@ pub async fn send(
                 let raw = u64::from(record.width.shard_bytes(record.length));
                 session.spend_credit(ready.frozen.volume, raw * record.width.total() as u64);
                 accept(flusher, ready, commit, &outcomes);
-                flusher.budgets.lock().spent(ready.frozen.volume, accepted(commit, &outcomes));
+                session.budgets.lock().spent(ready.frozen.volume, accepted(commit, &outcomes));
             }
             CommitOutcome::Again => {
                 refused.push(Refused(Arc::clone(&ready.frozen)));

@@ -26,7 +26,6 @@ use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::sync::{Notify, watch};
 
 use super::core::backlog::Backlog;
-use super::core::budget::Budgets;
 use super::core::buffer::Weight;
 use super::core::cut::Cut;
 use super::freeze::{Frozen, Which};
@@ -37,6 +36,7 @@ use crate::parked::Spool;
 use crate::read::blocks::Blocks;
 use crate::session::Session;
 use okapifs_protocol::types::VolumeId;
+use okapifs_protocol::wire::quotas::Amount;
 
 /// How often a waiting caller repeats its flush request.
 const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -58,7 +58,6 @@ pub struct Flusher {
     pub(super) freed: Notify,
     /// See [`Self::lift_throttle`].
     pub(super) is_throttle_lifted: watch::Sender<bool>,
-    pub budgets: Arc<Mutex<Budgets, { rank::BUDGETS }>>,
     /// Allows one reservation request at a time, because each request states the total.
     pub(super) reserving: tokio::sync::Mutex<()>,
     clean_files: mpsc::UnboundedSender<Arc<File>>,
@@ -120,7 +119,6 @@ impl Flusher {
             has_lost_writes: AtomicBool::new(false),
             freed: Notify::new(),
             is_throttle_lifted: watch::Sender::new(false),
-            budgets: Arc::default(),
             reserving: tokio::sync::Mutex::default(),
             clean_files,
         });
@@ -151,7 +149,13 @@ impl Flusher {
             backlog.dirty.replace(before, now);
             backlog.has_finished_stripe() || backlog.starves_link()
         };
-        self.budgets.lock().buffered(lane.volume, before.bytes, now.bytes);
+        self.session.budgets.lock().buffered(lane.volume, before.bytes, now.bytes);
+        if let Some(owners) = state.owners().filter(|_| now.bytes > before.bytes) {
+            self.session
+                .allowances
+                .lock()
+                .charge(owners, Amount::of_bytes(now.bytes - before.bytes));
+        }
         let newly_listed = now.bytes > 0 && !state.listed;
         let newly_full = now.full > before.full;
         if newly_listed || newly_full {
@@ -208,7 +212,7 @@ impl Flusher {
     /// Returns true if the volume has so much dirty data that all of it should be frozen as fast as
     /// it can be placed.
     pub(super) fn is_under_pressure(&self, lane: &Lane) -> bool {
-        let share = self.budgets.lock().share(lane.volume, self.unsaved_bytes_max);
+        let share = self.session.budgets.lock().share(lane.volume, self.unsaved_bytes_max);
         let backlog = lane.backlog.lock();
         backlog.dirty.bytes > share / 2 || backlog.starves_link()
     }
@@ -298,7 +302,7 @@ impl Flusher {
     }
 
     pub(crate) fn uncommitted(&self) -> u64 {
-        self.budgets.lock().all_uncommitted()
+        self.session.budgets.lock().all_uncommitted()
     }
 
     /// Returns true if all written data is committed, and none has ever been lost.
@@ -310,7 +314,7 @@ impl Flusher {
 
     /// Stops counting a frozen stripe's bytes as uncommitted, because its outcome is final.
     pub(crate) fn frozen_done(&self, frozen: &Frozen) {
-        self.budgets.lock().done(frozen.volume, frozen.bytes);
+        self.session.budgets.lock().done(frozen.volume, frozen.bytes);
         self.freed.notify_waiters();
     }
 }

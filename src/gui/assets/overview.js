@@ -1,18 +1,19 @@
 // Whether something has to be done, in five seconds.
 
-import { getPromptly, poll, soon } from './api.js';
+import { get, getPromptly, poll, soon } from './api.js';
 import { command, current, el, gauge, rows, say, section, sentences, setText, svg } from './dom.js';
 import { eventRows, followEvents } from './events.js';
 import { ago, bytes, quoted, readable } from './text.js';
 
 const LATELY = 5;
+const QUOTAS_MS = 10_000;
 // The chart shows the shortest of these that has room for all that is known.
 const SPANS_S = [300, 900, 3600];
 
 export function overviewPage(page) {
   const [space, showSpace] = spaceSection(page);
-  const [verdict, traffic] = [verdictCard(page), trafficSection(page)];
-  if (!page.about.has_keys) return [verdict, space, traffic];
+  const [verdict, quotas, traffic] = [verdictCard(page), quotasSection(page), trafficSection(page)];
+  if (!page.about.has_keys) return [verdict, space, quotas, traffic];
   const [first, volumes] = [firstStep(page.about), volumesSection()];
   poll(page.signal, async (signal) => {
     const answer = await getPromptly('volumes', signal);
@@ -21,7 +22,7 @@ export function overviewPage(page) {
     first.hidden = !answer.volumes?.every((volume) => volume.used_files <= 1);
     return soon(answer);
   }, () => volumes.show([]));
-  return [verdict, current(first), space, traffic, volumes.element, mirrorsSection(page), latelySection(page)];
+  return [verdict, current(first), space, quotas, traffic, volumes.element, mirrorsSection(page), latelySection(page)];
 }
 
 function verdictCard({ health, signal }) {
@@ -66,6 +67,27 @@ function spaceSection({ health, signal }) {
     showAdvice((status.unequal ?? []).map(({ text }) => text));
   });
   return [element, show];
+}
+
+function quotasSection({ about, signal }) {
+  const list = el('ul');
+  const element = hidden(section(about.has_keys ? 'Fullest quotas' : 'Your quotas', list));
+  const show = rows(list, ({ volume, kind, id }) => `${kind} ${id} ${volume}`, () => {
+    const [[bar, fill], owner, used] = [gauge('Used quota'), el('bdi'), el('span.quiet')];
+    return [el('li.quota', el('p.line', owner, used), bar), (quota) => {
+      const limits = [[quota.used_bytes, quota.quota_bytes, bytes, ''], [quota.used_files, quota.quota_files, String, ' files']].filter(([, most]) => most);
+      setText(owner, `${quota.kind} ${quota.name ?? quota.id} in ${quota.volume}`);
+      setText(used, limits.map(([part, most, text, unit]) => `${text(part)} of ${text(most)}${unit}`).join(', '));
+      fill(Math.max(...limits.map(([part, most]) => part / most)), 1);
+    }];
+  });
+  poll(signal, async (turn) => {
+    const quotas = await get('quotas', {}, turn);
+    element.hidden = !quotas.length;
+    show(quotas);
+    return document.hidden ? undefined : QUOTAS_MS;
+  }, () => hidden(element));
+  return element;
 }
 
 function trafficSection({ signal }) {

@@ -10,8 +10,8 @@ use super::txn::{Described, Remembered, Txn, exists, get};
 use super::{
     attrs, claims, commit, courtesy, deferred_ops, early_drops, encryption, events, feed,
     file_quota, grants, history, holdings, holds, incarnations, level, locks, mirrors, monitors,
-    moves, orphans, protection, quota, receipts, relocate, rename, retention, rise, servers,
-    sessions, stripes, sweep, tree, trust, usage, volumes,
+    moves, orphans, owner_quota, owner_usage, protection, quota, receipts, relocate, rename,
+    retention, rise, servers, sessions, stripes, sweep, tree, trust, usage, volumes,
 };
 use crate::migrations::Rule;
 use crate::store::{Read, StoreError};
@@ -58,7 +58,7 @@ pub(crate) fn apply_with_feed(
         if op.incarnation() != before.incarnation() && exists(&batch, &keys::cluster())? {
             incarnations::begin(&mut batch, at)?;
         }
-        outcomes.push(perform(&mut batch, at, action)?);
+        outcomes.push(owner_usage::tallied(&mut batch, |txn| perform(txn, at, action))?);
         if let Action::Chain { links, .. } = action {
             op.0 += links.len().saturating_sub(1) as u64;
         }
@@ -173,6 +173,10 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
         Action::SetVolume { directory, changes } => {
             return volumes::set(txn, at, *directory, changes);
         }
+        Action::SetQuota { volume, account, change } => {
+            return owner_quota::set(txn, *volume, *account, *change);
+        }
+        Action::CountOwners { volume, size } => owner_usage::step(txn, *volume, *size)?,
         Action::AddEvent { kind, subject, text } => events::add(txn, at, *kind, subject, text)?,
         Action::Trust(action) => return trust::apply(txn, at, action),
         Action::SetServer { name, changes } => return servers::set(txn, at, name, *changes),
@@ -271,7 +275,8 @@ fn mutate(
     }
 
     let mut txn = batch.nested();
-    let step = operate(&mut txn, at, session, &mutation.op, removes);
+    let step = operate(&mut txn, at, session, &mutation.op, removes)
+        .and_then(|step| owner_quota::check(batch, &mutation.op, txn.changes()).map(|()| step));
     if let Ok(step) = &step {
         feed::record(&mut txn, at, session, |describer| describer.op(&mutation.op, step))?;
     }

@@ -137,7 +137,7 @@ mod tests {
         let families = keys::TAGS.iter().copied().chain(["meta/"]);
         let left_out = families.filter(|tag| !is_backed_up(tag.as_bytes()));
         // Before you add a family of keys, decide whether it may be stored on servers.
-        assert_eq!(keys::TAGS.len(), 55);
+        assert_eq!(keys::TAGS.len(), 58);
         assert_eq!(Vec::from_iter(left_out), ["E/ca", "E/terms/", "E/token/", "KC/", "Q/"]);
     }
 

@@ -20,6 +20,7 @@ use okapifs_protocol::wire::metadata::TakeOver;
 use okapifs_protocol::wire::mirrors::Mirror;
 use okapifs_protocol::wire::mutations::{Mutation, Reply};
 use okapifs_protocol::wire::peers::Profile;
+use okapifs_protocol::wire::quotas::{Account, QuotaChange};
 use okapifs_protocol::wire::servers::{Description, Drive, Register};
 use okapifs_protocol::wire::shards::ShardId;
 
@@ -443,6 +444,23 @@ pub enum Action {
     },
     /// Stores the running time that the leader has measured.
     SetRunningTime(RunningTime),
+    /// Changes the quota of a user or a group. The outcome is [`Outcome::Done`] or
+    /// [`Outcome::Refused`].
+    SetQuota {
+        /// The volume.
+        volume: VolumeId,
+        /// The user or the group.
+        account: Account,
+        /// The limits to change.
+        change: QuotaChange,
+    },
+    /// Continues counting the usage of a volume's users and groups, or deleting those counters.
+    CountOwners {
+        /// The volume.
+        volume: VolumeId,
+        /// The number of records to process.
+        size: u32,
+    },
 }
 
 /// A client's mutation, as the leader has decided to log it.

@@ -47,7 +47,10 @@
 //! R/ server:8 stripe:8        Shard      a shard that a server holds
 //! S/ stripe:8                 Stripe
 //! U/ volume:8                 Usage
+//! UC/ volume:8                Census     how far the usage of users and groups is counted
 //! UI/ volume:8 session:8      InodeReservation
+//! UO/ volume:8 kind:1 id:4    OwnerUsage kind 1 is a user, and 2 a group
+//! UQ/ volume:8 kind:1 id:4    OwnerQuota kind 0 is the default for users
 //! UR/ session:8 volume:8      Reservation
 //! V/ volume:8                 Encryption only for encrypted volumes
 //! W/ ino:8                    Grant
@@ -79,13 +82,14 @@ use md5::{Digest, Md5};
 use smallvec::SmallVec;
 
 use super::records::{
-    AnnouncedStop, Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter,
-    Courtesy, Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord,
-    Evicted, EvictedGrants, Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode,
-    InodeReservation, LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord,
-    Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Record, Recovery, Reference,
-    Reservation, RunningTime, Server, Session, SessionSubtree, Shard, SlotReply, Snapshot, Stripe,
-    Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
+    AnnouncedStop, Authority, Census, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume,
+    Counter, Courtesy, Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry,
+    EventRecord, Evicted, EvictedGrants, Goodbye, Grant, Guard, History, HoldRecord, Holding,
+    Inode, InodeReservation, LinkName, LockDelegation, Locks, MachineRecord, Master, Member,
+    MirrorRecord, Monitor, Move, Old, Orphan, OwnerQuota, OwnerUsage, Piece, Protection, Range,
+    Receipt, Record, Recovery, Reference, Reservation, RunningTime, Server, Session,
+    SessionSubtree, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume,
+    VolumeHome, Xattr,
 };
 use crate::store::{Slice, prefix_end};
 use okapifs_protocol::crypto::Role;
@@ -93,6 +97,7 @@ use okapifs_protocol::types::{
     Ino, MonitorId, OpSeq, ServerId, SessionId, ShardIndex, Slot, StripeId, TokenHash, VolumeId,
     limits,
 };
+use okapifs_protocol::wire::quotas::Account;
 use okapifs_protocol::wire::shards::ShardId;
 
 /// Bytes of file offset that one `F` record covers (*format*).
@@ -172,7 +177,7 @@ impl<R> Span<R> {
     }
 
     /// Excludes `key` and the keys after it.
-    fn until(self, key: Key<R>) -> Self {
+    pub(super) fn until(self, key: Key<R>) -> Self {
         Self { to: key.bytes, ..self }
     }
 }
@@ -199,6 +204,11 @@ impl<'a> Fields<'a> {
 
     fn u64(&mut self) -> Option<u64> {
         self.array().map(u64::from_be_bytes)
+    }
+
+    fn account(&mut self) -> Option<Account> {
+        let (kind, id) = (self.u8()?, self.array().map(u32::from_be_bytes)?);
+        [Account::EachUser, Account::User(id), Account::Group(id)].get(usize::from(kind)).copied()
     }
 
     fn rest(&mut self) -> Vec<u8> {
@@ -323,6 +333,9 @@ keyed! {
     Stripe "S/" -> StripeId = |f| f.u64().map(StripeId);
     Encryption "V/" -> VolumeId = |f| f.u64().map(VolumeId);
     Usage "U/" -> VolumeId = |f| f.u64().map(VolumeId);
+    Census "UC/" -> VolumeId = |f| f.u64().map(VolumeId);
+    OwnerUsage "UO/" -> (VolumeId, Account) = |f| Some((VolumeId(f.u64()?), f.account()?));
+    OwnerQuota "UQ/" -> (VolumeId, Account) = |f| Some((VolumeId(f.u64()?), f.account()?));
     InodeReservation "UI/" -> (VolumeId, SessionId) = |f| {
         Some((VolumeId(f.u64()?), SessionId(f.u64()?)))
     };
@@ -360,6 +373,7 @@ pub const SMALL: &[&str] = &[
     MirrorRecord::TAG,
     Orphan::TAG,
     Usage::TAG,
+    Census::TAG,
     InodeReservation::TAG,
     Reservation::TAG,
     Encryption::TAG,
@@ -681,6 +695,25 @@ pub(super) fn stripes_from(from: StripeId) -> Span<Stripe> {
 
 pub(super) fn usage(volume: VolumeId) -> Key<Usage> {
     key(&[&be(volume.0)])
+}
+
+pub(super) fn census(volume: VolumeId) -> Key<Census> {
+    key(&[&be(volume.0)])
+}
+
+/// The key of an [`OwnerUsage`] or an [`OwnerQuota`].
+pub(super) fn account<R: Keyed<Id = (VolumeId, Account)>>(volume: VolumeId, of: Account) -> Key<R> {
+    let (kind, id) = match of {
+        Account::EachUser => (0, 0),
+        Account::User(id) => (1, id),
+        Account::Group(id) => (2, id),
+    };
+    key(&[&be(volume.0), &[kind], &id.to_be_bytes()])
+}
+
+/// Those records of a volume, starting at the account `from`.
+pub(super) fn accounts<R: Keyed<Id = (VolumeId, Account)>>(id: VolumeId, from: Account) -> Span<R> {
+    Span::of_prefix(key(&[&be(id.0)])).starting_at(account(id, from))
 }
 
 pub(super) fn inode_reservation(volume: VolumeId, session: SessionId) -> Key<InodeReservation> {

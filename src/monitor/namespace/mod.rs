@@ -24,6 +24,7 @@
 //! * [`query`] answers queries, [`check`] verifies the invariants on a live state, and [`backup`]
 //!   selects the records that are backed up to the servers.
 //! * `volumes`, `quota`, `usage`: a directory's policy, its limits and its current usage.
+//! * `owner_quota`, `owner_usage`: the limits and the usage of users and groups.
 //! * `moves`: moving shards between servers.
 //! * [`recovery`]: turning a surviving state into the first state of a new group of monitors.
 //! * `sessions`, `servers`, [`monitors`], [`trust`], [`locks`], `courtesy`, `orphans`: the other
@@ -106,6 +107,8 @@ mod mirrors;
 mod monitors;
 mod moves;
 mod orphans;
+mod owner_quota;
+mod owner_usage;
 mod parts;
 mod paths;
 mod protection;

@@ -13,6 +13,7 @@ use smallvec::SmallVec;
 
 use super::command::Outcome;
 use super::courtesy::CourtesyTable;
+use super::owner_usage::CountStage;
 use crate::store::{Slice, StoreError};
 use okapifs_protocol::types::{
     Attr, ClientPolicy, ClusterId, DataVersion, Epoch, Errno, Extent, FileKind, Gate, Incarnation,
@@ -27,6 +28,7 @@ use okapifs_protocol::wire::metadata::ClientInfo;
 use okapifs_protocol::wire::mirrors::Mirror;
 use okapifs_protocol::wire::mutations::Reply;
 use okapifs_protocol::wire::peers::Profile;
+use okapifs_protocol::wire::quotas::{Amount, Quota};
 use okapifs_protocol::wire::registry::Facts;
 use okapifs_protocol::wire::retention::Weakening;
 use okapifs_protocol::wire::servers::{Description, Drive, Register};
@@ -477,6 +479,21 @@ records! {
         thin: u64,
         /// Bytes that sessions have reserved.
         reserved: u64,
+    }
+
+    /// `UC`: the users and groups of a volume have counters.
+    Census {
+        stage: CountStage,
+    }
+
+    /// `UO`: the usage of a user or a group in a volume, with at least one inode.
+    OwnerUsage {
+        used: Amount,
+    }
+
+    /// `UQ`: the limits of a user or a group in a volume.
+    OwnerQuota {
+        quota: Quota,
     }
 
     /// `UI`: inodes that a session may create by deferred operations, despite a file quota.

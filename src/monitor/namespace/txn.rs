@@ -114,6 +114,11 @@ impl<'a> Txn<'a> {
         self.changes.len()
     }
 
+    /// Returns the changes so far.
+    pub(super) fn changes(&self) -> &Batch {
+        &self.changes
+    }
+
     /// Returns the changes.
     pub fn into_changes(self) -> Batch {
         self.changes

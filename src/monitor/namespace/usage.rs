@@ -4,6 +4,7 @@
 //! and the check recounts them. A volume is deleted when all its counters reach zero.
 
 use super::keys;
+use super::owner_usage;
 use super::records::Usage;
 use super::txn::{Txn, exists, get};
 use crate::store::{Read, StoreError};
@@ -26,6 +27,7 @@ pub(super) fn change(
     if usage == Usage::default() {
         txn.delete(&key);
         txn.delete(&keys::volume(volume));
+        owner_usage::volume_deleted(txn, volume)?;
         if exists(txn, &keys::history(volume))? {
             txn.delete(&keys::history(volume));
         }

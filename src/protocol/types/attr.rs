@@ -109,6 +109,13 @@ pub struct Attr {
 const ACCESS_SHOWN_EVERY: i64 = 24 * 3600;
 
 impl Attr {
+    pub(crate) const SETGID: u16 = 0o2000;
+
+    /// Returns the group that a directory gives to new inodes, if it has the setgid bit.
+    pub fn inherited_group(&self) -> Option<u32> {
+        (self.mode & Self::SETGID != 0).then_some(self.gid)
+    }
+
     /// Returns true if a read at `now` should update the atime. As with `relatime`, it should if
     /// the atime is no later than the last change, or is at least a day old.
     pub fn is_access_due(&self, now: Timestamp) -> bool {

@@ -39,6 +39,8 @@ pub const LIMITS_LEVEL: u32 = 7;
 pub const DERIVE_LEVEL: u32 = 7;
 /// A query can get a file's size from its writer, who keeps the grant.
 pub const GLIMPSE_LEVEL: u32 = 7;
+/// Users and groups can have quotas.
+pub const OWNER_QUOTA_LEVEL: u32 = 7;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

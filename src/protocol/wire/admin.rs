@@ -17,6 +17,7 @@ use super::holders::{Cursor, Holders};
 use super::lending::Away;
 use super::mirrors::{self, Mirror};
 use super::queries::MapSlice;
+use super::quotas;
 use super::registry::Registry;
 use super::retention::Protection;
 use super::scan::{ScanProgress, TroubleJson};
@@ -182,6 +183,8 @@ pub enum Request {
     /// Ask what would stop working without these servers and monitors. Answered by
     /// [`Response::Stoppage`].
     Stoppage { members: Vec<String> },
+    /// Manage the quotas of users and groups.
+    Quotas(quotas::Request),
 }
 
 /// An entry in the list of snapshots.
@@ -257,6 +260,7 @@ pub enum Response {
         next: Option<Cursor>,
     },
     Stoppage(Stoppage),
+    Quotas(quotas::Response),
 }
 
 /// What would stop working if some members were switched off, together with all that are down or

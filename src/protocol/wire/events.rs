@@ -60,6 +60,8 @@ pub enum EventKind {
     ServerDuty,
     ServerRemoved,
     MonitorRemoved,
+    /// A call has failed because a user or a group has used up its quota.
+    QuotaReached,
 }
 
 /// An entry in the event log.

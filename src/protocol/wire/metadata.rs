@@ -17,6 +17,7 @@ use super::lending::Lending;
 use super::locks::{Awaited, Forgotten, LockWait};
 use super::mutations::{LastPiece, Mutation, Reply};
 use super::queries::{Answer, Query, Space};
+use super::quotas::{Remainders, Writer};
 use super::registry::Place;
 use super::servers::{
     Compared, Description, Drive, Heartbeat, HeartbeatReply, Inventory, Register, Registered, Usage,
@@ -203,9 +204,9 @@ pub enum Request {
     DescribeDrive { server: ServerId, epoch: Epoch, drive: Drive },
     /// An agent asks where all agents listen. Answered by [`Response::Agents`].
     Agents,
-    /// [`Request::Renew`], with the seconds by which the client's clock is ahead of the leader's.
-    /// Answered by [`Response::TimedRenewed`].
-    TimedRenew { renew: Renew, skew_s: i64 },
+    /// [`Request::Renew`], with the seconds by which the client's clock is ahead of the leader's,
+    /// and the users and groups that it writes for. Answered by [`Response::TimedRenewed`].
+    TimedRenew { renew: Renew, skew_s: i64, writers: Vec<Writer> },
     /// Wait until a second place has all changes so far (see [`Response::Uncopied`]), or until no
     /// such place answers. Answered by [`Response::Done`].
     AwaitCopy,
@@ -337,8 +338,8 @@ pub enum Response {
     Readmitted(trust::Enrolled, Option<SignedNotice>),
     /// The `host:port` of each agent that the leader knows, possibly more than once.
     Agents(Vec<String>),
-    /// [`Self::Renewed`], with the leader's time.
-    TimedRenewed(Renewed, Timestamp),
+    /// [`Self::Renewed`], with the leader's time and the remainders of the writers' quotas.
+    TimedRenewed(Renewed, Timestamp, Remainders),
     /// A reply from the only voter, whose disk may be alone in having the changes that it shows. A
     /// call that promises durability must send [`Request::AwaitCopy`] afterwards.
     Uncopied(Box<Self>),
@@ -649,4 +650,6 @@ pub enum Notice {
     /// To a mount: [`Notice::Recall`], except for the files that programs are streaming into. Report
     /// those with [`Request::Glimpsed`] and this number.
     Glimpse { glimpse: u64, inos: Vec<Ino> },
+    /// To a client: a quota of a user or a group has changed, so its [`Remainders`] are outdated.
+    Quotas,
 }

@@ -49,6 +49,7 @@ mod op_properties;
 pub mod path;
 pub mod peers;
 pub mod queries;
+pub mod quotas;
 pub mod recovery;
 pub mod registry;
 pub mod retention;

@@ -249,16 +249,15 @@ impl Create {
     /// inode before the monitors have created it, so both use this function. In a setgid directory,
     /// the inode inherits the group, and a subdirectory also inherits the bit.
     pub fn attr(&self, parent: &Attr, time: Timestamp) -> Attr {
-        const SETGID: u16 = 0o2000;
-        let inherits = parent.mode & SETGID != 0;
+        let inherits = parent.inherited_group().is_some();
         let is_directory = self.kind == FileKind::Directory;
         let is_device = matches!(self.kind, FileKind::CharDevice | FileKind::BlockDevice);
         Attr {
             ino: self.ino,
             kind: self.kind,
-            mode: self.mode & 0o7777 | if inherits && is_directory { SETGID } else { 0 },
+            mode: self.mode & 0o7777 | if inherits && is_directory { Attr::SETGID } else { 0 },
             uid: self.uid,
-            gid: if inherits { parent.gid } else { self.gid },
+            gid: parent.inherited_group().unwrap_or(self.gid),
             size: self.target.len() as u64,
             stored: 0,
             nlink: if is_directory { 2 } else { 1 },

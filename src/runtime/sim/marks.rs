@@ -55,6 +55,12 @@ pub const DERIVE: [&str; 3] =
 /// The marks that only a burst of chmod calls reaches.
 pub const CHMOD_BURST: &[&str] = &["a burst defers attributes"];
 
+/// The marks that only the quotas of users and groups reach.
+pub const OWNER_QUOTA: &[&str] = &[
+    "the files of a volume's owners are counted",
+    "a mount saves the files of an owner near the quota",
+];
+
 pub const ASKS_FOR_SPACE: &str = "a client asks whether space is being freed";
 pub const GIVES_WAY: &str = "history gives way";
 /// The marks that only a shortage of space reaches.
@@ -138,7 +144,7 @@ struct Mark {
 }
 
 pub fn all() -> impl Iterator<Item = &'static str> {
-    [UNSAVED, LOCK_DELEGATION, CHMOD_BURST, MERGE, SHORTAGE, &DERIVE, MARKS]
+    [UNSAVED, LOCK_DELEGATION, CHMOD_BURST, MERGE, OWNER_QUOTA, SHORTAGE, &DERIVE, MARKS]
         .into_iter()
         .flatten()
         .copied()

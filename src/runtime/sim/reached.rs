@@ -62,6 +62,7 @@ impl Reached {
             Mirror(inner) => Some(variant_name(inner)),
             Containers(inner) => Some(variant_name(inner)),
             Claims(inner) => Some(variant_name(inner)),
+            Quotas(inner) => Some(variant_name(inner)),
             _ => None,
         });
         match request {

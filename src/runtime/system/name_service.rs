@@ -1,4 +1,4 @@
-//! Host name lookups in a statically linked program.
+//! Lookups of hosts, users and groups in a statically linked program.
 //!
 //! A static glibc still follows `/etc/nsswitch.conf`, and loads the machine's modules (mDNS,
 //! systemd-resolved, myhostname) together with the machine's own C library. Unless that is the
@@ -16,12 +16,16 @@ unsafe extern "C" {
     fn __nss_configure_lookup(database: *const c_char, services: *const c_char) -> c_int;
 }
 
-/// Makes a static program look up hosts in `/etc/hosts` and DNS only. Call it before any thread is
-/// started. The check is made at run time, because only the last step of a build is static.
+/// Makes a static program look up names in the files of `/etc` and in DNS only. Call it before any
+/// thread is started. The check is made at run time, because only the last step of a build is static.
 pub fn avoid_modules_if_static() {
     if getauxval(AT_BASE) == 0 {
-        // SAFETY: both arguments are C strings that live for ever.
-        let result = unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
-        assert_eq!(result, 0, "glibc knows this database and these services");
+        for (database, services) in
+            [(c"hosts", c"files dns"), (c"passwd", c"files"), (c"group", c"files")]
+        {
+            // SAFETY: both arguments are C strings that live for ever.
+            let result = unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
+            assert_eq!(result, 0, "glibc knows this database and these services");
+        }
     }
 }

@@ -8,6 +8,7 @@ mod chmod;
 mod file;
 mod locks;
 mod mapping;
+mod quota;
 mod stream;
 mod tree;
 mod unpack;
@@ -36,7 +37,9 @@ use okapifs_protocol::wire::mutations::XattrMode;
 use okapifs_protocol::wire::queries::{Answer, Query};
 use okapifs_runtime::random::Random;
 use okapifs_runtime::sim::SeededRandom;
-use okapifs_runtime::sim::marks::{BUFFERED, CHMOD_BURST, DERIVE, LOCK_DELEGATION, MERGE};
+use okapifs_runtime::sim::marks::{
+    BUFFERED, CHMOD_BURST, DERIVE, LOCK_DELEGATION, MERGE, OWNER_QUOTA,
+};
 
 pub(super) const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 pub(super) const READ_WRITE: OpenMode =
@@ -87,6 +90,7 @@ pub(super) enum Work {
     },
     Locks,
     Mapping,
+    Quota,
     Stream,
     /// With `has_acl`, its files inherit an ACL.
     Chmod {
@@ -102,13 +106,14 @@ pub(super) enum Program<'a> {
     Unpack(unpack::Unpack<'a>),
     Locks(locks::Locks<'a>),
     Mapping(mapping::Mapping<'a>),
+    Quota(quota::Quota<'a>),
     Stream(stream::Stream<'a>),
     Chmod(chmod::Chmod<'a>),
 }
 
 impl Spec {
     pub(super) fn new(random: &SeededRandom) -> Self {
-        let work = match random.below(11) {
+        let work = match random.below(12) {
             0 | 1 => Work::File {
                 bytes: pick(random, &[2000, 20_000, 20_000, 20_000, 60_000, 200_000, TRANSFER_MAX]),
                 has_one_writer: random.below(3) == 0,
@@ -127,6 +132,7 @@ impl Spec {
             },
             8 => Work::Mapping,
             9 => Work::Stream,
+            10 => Work::Quota,
             _ => Work::Archive {
                 steps: [&about_half(random, archive::OPTIONAL), archive::ALWAYS].concat(),
             },
@@ -141,6 +147,9 @@ impl Spec {
         }
         if matches!(work, Work::Mapping) && random.below(3) == 0 {
             volume.get_or_insert_default().quota_bytes = Some(mapping::TIGHT_QUOTA);
+        }
+        if matches!(work, Work::Quota) {
+            volume.get_or_insert_default();
         }
         let pause_ms = match work {
             // Each of their steps makes dozens of calls.
@@ -161,6 +170,7 @@ impl Spec {
             Work::Locks => Some(LOCK_DELEGATION),
             Work::Chmod { .. } => Some(CHMOD_BURST),
             Work::Mapping => Some(MERGE),
+            Work::Quota => Some(OWNER_QUOTA),
             Work::Stream => Some(&[DERIVE[0], DERIVE[2], BUFFERED]),
             _ => None,
         }
@@ -170,8 +180,10 @@ impl Spec {
         self.volume.is_some_and(|volume| volume.quota_bytes.is_some())
     }
 
-    pub(super) fn maps_beyond_quota(&self) -> bool {
-        matches!(self.work, Work::Mapping) && self.has_byte_quota()
+    /// Before that level, users have no quotas, and a volume at its quota refuses mapped pages.
+    pub(super) fn needs_newest_level(&self) -> bool {
+        matches!(self.work, Work::Quota)
+            || matches!(self.work, Work::Mapping) && self.has_byte_quota()
     }
 
     /// These programs are also the only ones that can avoid conflicts.
@@ -292,6 +304,7 @@ impl<'a> Program<'a> {
             Work::Locks => Self::Locks(locks::Locks::new(history, random, dir)),
             Work::Stream => Self::Stream(stream::Stream::new(history, random, dir)),
             Work::Mapping => Self::Mapping(mapping::Mapping::new(history, random, dir).await),
+            Work::Quota => Self::Quota(quota::Quota::new(history, random, dir).await),
             Work::Chmod { has_acl, steps } => {
                 let chmod = chmod::Chmod::new(history, random, dir, spec.volume, *has_acl, steps);
                 Self::Chmod(chmod.await)
@@ -307,6 +320,7 @@ impl<'a> Program<'a> {
             Self::Unpack(unpack) => &unpack.history,
             Self::Locks(locks) => &locks.history,
             Self::Mapping(mapping) => &mapping.history,
+            Self::Quota(quota) => &quota.history,
             Self::Stream(stream) => &stream.history,
             Self::Chmod(chmod) => &chmod.history,
         }
@@ -319,9 +333,10 @@ impl<'a> Program<'a> {
             Self::Archive(archive) => archive.step(mount).await,
             Self::Unpack(unpack) => unpack.step(mount).await,
             Self::Mapping(mapping) => mapping.step(mount).await,
-            Self::Locks(_) | Self::Chmod(_) | Self::Stream(_)
+            Self::Locks(_) | Self::Chmod(_) | Self::Stream(_) | Self::Quota(_)
                 if self.history().cluster.only_reads(mount) => {}
             Self::Locks(locks) => _ = locks.round(mount).await,
+            Self::Quota(quota) => quota.step(mount).await,
             Self::Stream(stream) => _ = stream.round(mount).await,
             Self::Chmod(chmod) => _ = chmod.round(mount).await,
         }
@@ -336,6 +351,7 @@ impl<'a> Program<'a> {
             Self::Unpack(unpack) => unpack.finish(mount).await,
             Self::Locks(locks) => locks.finish().await,
             Self::Mapping(mapping) => mapping.finish(mount).await,
+            Self::Quota(quota) => quota.finish(mount).await,
             Self::Stream(stream) => stream.finish(mount).await,
             Self::Chmod(chmod) => chmod.finish(mount).await,
         }
@@ -351,6 +367,7 @@ impl<'a> Program<'a> {
             | Self::Unpack(_)
             | Self::Locks(_)
             | Self::Mapping(_)
+            | Self::Quota(_)
             | Self::Stream(_)
             | Self::Chmod(_) => {}
         }

@@ -15,6 +15,7 @@ pub mod machines;
 pub mod mirrors;
 pub mod protection;
 pub mod quorum;
+pub mod quotas;
 pub mod report;
 pub mod retirement;
 pub mod safety;

@@ -7,7 +7,7 @@ use super::client::unless_forbidden;
 use super::fleet::Fleet;
 use super::unequal::Unequal;
 use super::volumes::stored_width;
-use super::{Admin, mirrors, payload};
+use super::{Admin, mirrors, payload, quotas};
 use okapifs_config::find;
 use okapifs_config::node_dir::NodeDir;
 use okapifs_protocol::types::{VolumeId, Width};
@@ -16,6 +16,7 @@ use okapifs_protocol::wire::admin::{
 };
 use okapifs_protocol::wire::agent::{UnitState, UnitStatus};
 use okapifs_protocol::wire::mirrors::Mirror;
+use okapifs_protocol::wire::quotas::Row;
 use okapifs_text::print;
 
 /// The most snapshots that the report names.
@@ -32,6 +33,8 @@ pub struct Report {
     pub narrowed: Option<Width>,
     /// The oldest named snapshots, each with its volume, if a server is short of space.
     pub snapshots: Vec<String>,
+    /// The users and groups whose quotas are nearly full, the fullest first.
+    pub quotas: Vec<Row>,
 }
 
 impl Report {
@@ -50,6 +53,7 @@ impl Report {
                 Vec::new()
             },
             unequal: Unequal::all(admin, &fleet.status).await?,
+            quotas: unless_forbidden(quotas::nearly_full(admin, fleet.status.level).await)?,
             fleet,
             outlook: unless_forbidden(admin.outlook(&[]).await.map(Some))?,
             mirrors: admin.mirrors().await?,
@@ -64,6 +68,7 @@ impl Report {
         json["outlook"] = json!(self.outlook);
         json["mirrors"] = self.mirrors.iter().map(mirrors::json).collect();
         json["unequal"] = json!(self.unequal);
+        json["quotas"] = self.quotas.iter().map(quotas::json).collect();
         json
     }
 }

@@ -10,12 +10,13 @@ use std::time::Duration;
 use anyhow::bail;
 
 use super::sample::samples;
-use crate::admin::{Admin, mirrors};
+use crate::admin::{Admin, mirrors, quotas};
 use okapifs_config::find::{self, default_run_dir};
 use okapifs_config::node_dir::NodeDir;
 use okapifs_config::running;
 use okapifs_monitor::metrics::LEADER;
-use okapifs_protocol::types::{Health, ServerState};
+use okapifs_protocol::types::{Health, Ino, ServerState};
+use okapifs_protocol::wire::quotas::Row;
 use okapifs_runtime::metrics::{Page, escaped};
 use okapifs_runtime::system::run_socket::{self, Question};
 
@@ -24,6 +25,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of volumes with their own metrics. Each adds a permanent time series to the
 /// monitoring system.
 const VOLUMES_MAX: usize = 200;
+/// The same for users and groups with a quota, of which each has up to four series.
+const ACCOUNTS_MAX: usize = 250;
 
 /// Returns the directories of the local nodes: `chosen` if it is a node directory, or else all
 /// running nodes and the default one.
@@ -148,6 +151,7 @@ async fn of_cluster(node: &Path) -> anyhow::Result<String> {
         "The volume's quota, if it has one.",
         volumes().filter_map(|(label, volume)| Some((label, volume.quota_bytes?))),
     );
+    add_quotas(&mut page, quotas::list(&admin, status.level, Ino::ROOT).await?);
     let mirrors = admin.mirrors().await?;
     let ids = Vec::from_iter(mirrors.iter().map(|mirror| format!("{:08x}", mirror.id)));
     let mirrors = || ids.iter().map(|id| Some(("mirror", id.as_str()))).zip(&mirrors);
@@ -162,6 +166,33 @@ async fn of_cluster(node: &Path) -> anyhow::Result<String> {
         mirrors().map(|(label, mirror)| (label, u8::from(mirrors::is_overdue(mirror)))),
     );
     Ok(page.text())
+}
+
+/// Adds the use and the limits of the fullest users and groups.
+fn add_quotas(page: &mut Page, rows: Vec<Row>) {
+    type Figure = fn(&Row) -> Option<u64>;
+    let families: [(&str, &str, Figure); 4] = [
+        ("owner_used_bytes", "Bytes that a user or a group with a quota owns.", |it| {
+            Some(it.used?.bytes)
+        }),
+        ("owner_used_files", "Files that a user or a group with a quota owns.", |it| {
+            Some(it.used?.files)
+        }),
+        ("owner_quota_bytes", "Its limit on bytes, if it has one.", |it| {
+            quotas::limit(it.limit.bytes)
+        }),
+        ("owner_quota_files", "Its limit on files, if it has one.", |it| {
+            quotas::limit(it.limit.files)
+        }),
+    ];
+    let rows = quotas::fullest(rows).into_iter().take(ACCOUNTS_MAX);
+    let rows = Vec::from_iter(rows.map(|row| (row.account.to_string(), row)));
+    for (name, help, figure) in families {
+        let figures = rows.iter().filter_map(|(owner, row)| {
+            Some(([("volume", row.path.as_str()), ("owner", owner.as_str())], figure(row)?))
+        });
+        page.gauges_by_pair(name, help, figures);
+    }
 }
 
 /// Merges several pages into one. The format requires the samples of a family to be adjacent.

@@ -222,7 +222,7 @@ impl<'a> Look<'a> {
     }
 
     fn inode(&mut self, (ino, inode): (Ino, Inode)) -> Checked {
-        self.sums.count_inode(inode.volume);
+        self.sums.count_inode(self.read, ino, &inode)?;
         self.names(ino, &inode)?;
         self.xattr_names(ino, &inode)?;
         if inode.nlink == 0 {

@@ -1,15 +1,17 @@
 //! Running totals that the check carries from record to record: a directory's entries, a file's
-//! bytes and a volume's usage.
+//! bytes, and the usage of volumes, users and groups.
 
 use std::collections::BTreeMap;
 
 use bincode::{Decode, Encode};
 
 use super::super::keys;
-use super::super::records::{Entry, Usage};
-use super::super::txn::{exists, get};
+use super::super::owner_usage::{self, CountStage, Share};
+use super::super::records::{Entry, Inode, OwnerUsage, Usage};
+use super::super::txn::{exists, get, scan};
 use crate::store::{Read, StoreError};
 use okapifs_protocol::types::{Extent, FileKind, Ino, VolumeId};
+use okapifs_protocol::wire::quotas::{Account, Amount};
 
 /// All running totals.
 #[derive(Clone, Debug, Default, Encode, Decode)]
@@ -17,6 +19,7 @@ pub(super) struct Sums {
     directory: Option<Directory>,
     file: Option<File>,
     usage: BTreeMap<VolumeId, Used>,
+    owners: BTreeMap<(VolumeId, Account), Amount>,
     /// A command was applied during the check, so totals that began earlier are unreliable.
     interrupted: bool,
 }
@@ -59,8 +62,23 @@ impl Sums {
     }
 
     /// Counts an inode.
-    pub(super) fn count_inode(&mut self, volume: VolumeId) {
-        self.usage.entry(volume).or_default().inodes += 1;
+    pub(super) fn count_inode(
+        &mut self,
+        read: &dyn Read,
+        ino: Ino,
+        inode: &Inode,
+    ) -> Result<(), StoreError> {
+        self.usage.entry(inode.volume).or_default().inodes += 1;
+        if let Some(Share { volume, accounts, amount }) = Share::of(inode)
+            && !self.interrupted
+            && owner_usage::includes(read, volume, ino)?
+        {
+            for account in accounts {
+                let used = self.owners.entry((volume, account)).or_default();
+                *used = used.plus(amount);
+            }
+        }
+        Ok(())
     }
 
     /// Counts a live stripe.
@@ -200,6 +218,25 @@ impl Sums {
                 problems.push(format!("volume {volume} is used, but does not exist"));
             }
         }
+        self.compare_owners(read, problems)
+    }
+
+    fn compare_owners(
+        &mut self,
+        read: &dyn Read,
+        problems: &mut Vec<String>,
+    ) -> Result<(), StoreError> {
+        let mut differ = |(volume, account): (VolumeId, Account), is: Amount, says: Amount| {
+            problems.push(format!("{account} uses {is:?} in volume {volume} and says {says:?}"));
+        };
+        for found in scan(read, &keys::all::<OwnerUsage>()) {
+            let (key, OwnerUsage { used }) = found?;
+            let is = self.owners.remove(&key).unwrap_or_default();
+            if is != used && owner_usage::stage(read, key.0)? != Some(CountStage::Clearing) {
+                differ(key, is, used);
+            }
+        }
+        self.owners.iter().for_each(|(key, is)| differ(*key, *is, Amount::default()));
         Ok(())
     }
 }

@@ -3,13 +3,13 @@
 use crate::founding::Founding;
 use crate::namespace::command::Command;
 use crate::namespace::records::{
-    AnnouncedStop, Authority, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume, Counter,
-    Courtesy, Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry, EventRecord,
-    Evicted, EvictedGrants, Goodbye, Grant, Guard, History, HoldRecord, Holding, Inode,
-    InodeReservation, LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord,
-    Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Recovery, Reference,
-    Reservation, RunningTime, Server, Session, SessionSubtree, Shard, SlotReply, Snapshot, Stripe,
-    Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
+    AnnouncedStop, Authority, Census, Claim, ClaimSnapshot, Client, Cluster, ContainerVolume,
+    Counter, Courtesy, Dead, DeadShard, Described, DriveRecord, EarlyDrop, Encryption, Entry,
+    EventRecord, Evicted, EvictedGrants, Goodbye, Grant, Guard, History, HoldRecord, Holding,
+    Inode, InodeReservation, LinkName, LockDelegation, Locks, MachineRecord, Master, Member,
+    MirrorRecord, Monitor, Move, Old, Orphan, OwnerQuota, OwnerUsage, Piece, Protection, Range,
+    Receipt, Recovery, Reference, Reservation, RunningTime, Server, Session, SessionSubtree, Shard,
+    SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
 };
 use okapifs_protocol::wire::formats::{check, formats};
 
@@ -56,6 +56,9 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Move,
         Old,
         Orphan,
+        Census,
+        OwnerQuota,
+        OwnerUsage,
         Piece,
         Protection,
         Range,

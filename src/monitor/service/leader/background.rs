@@ -56,6 +56,7 @@ pub(crate) async fn run(leader: Arc<Leadership>) {
         () = leader.thin_history() => {}
         () = leader.make_room() => {}
         () = leader.age_protections() => {}
+        () = leader.count_owners() => {}
     }
 }
 

@@ -55,6 +55,8 @@ pub(crate) struct Leadership {
     pub(crate) changed: WaitQueues,
     /// Notified when there may be an inode to free.
     pub(crate) orphaned: Notify,
+    /// Notified when the usage of users and groups may have to be counted.
+    pub(crate) count_wanted: Notify,
     /// True while space is short and servers are deleting shards.
     pub(crate) deletes: AtomicBool,
     /// Whether files must not change, because too few servers follow the recovery yet.
@@ -120,6 +122,7 @@ impl Leadership {
             state: Mutex::new(state),
             changed: WaitQueues::default(),
             orphaned: Notify::new(),
+            count_wanted: Notify::new(),
             deletes: AtomicBool::default(),
             is_read_only: AtomicBool::new(is_read_only),
             removed_at: Mutex::default(),

@@ -34,6 +34,7 @@ mod history;
 mod leadership;
 mod monitor_paths;
 mod protection;
+mod quotas;
 mod room;
 mod serve;
 mod snapshots;

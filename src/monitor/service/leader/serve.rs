@@ -78,10 +78,11 @@ impl Leadership {
                 self.note_troubles(caller, session, troubles).await
             }
             Request::Renew(renew) => self.renew(caller, &renew).await.map(Response::Renewed),
-            Request::TimedRenew { renew, skew_s } => {
+            Request::TimedRenew { renew, skew_s, writers } => {
                 let renewed = self.renew(caller, &renew).await?;
                 self.state.lock().sessions.note_skew(renew.session, skew_s);
-                Ok(Response::TimedRenewed(renewed, self.clock.now()))
+                let remainders = self.remainders(renew.session, &writers)?;
+                Ok(Response::TimedRenewed(renewed, self.clock.now(), remainders))
             }
             Request::Mutate { session, mutations } => {
                 self.check_attached(caller, session).await?;

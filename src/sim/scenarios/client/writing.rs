@@ -255,7 +255,7 @@ async fn concurrent_writers_read_their_own_data(client: &Client<'_>) {
 async fn a_small_write_is_admitted_while_a_copy_fills_the_buffer(client: &Client<'_>) {
     let (file, flusher) = (client.fs.files.get(client.create().await.0), &client.fs.flusher);
     let admit = |bytes| flusher.admit(Demand::of(&file.state(), bytes));
-    flusher.budgets.lock().buffered(VolumeId::ROOT, 0, 128 << 20);
+    client.fs.session.budgets.lock().buffered(VolumeId::ROOT, 0, 128 << 20);
     assert!(matches!((admit(1 << 20), admit(4096)), (Admission::Busy, Admission::Go(_))));
-    flusher.budgets.lock().done(VolumeId::ROOT, 128 << 20);
+    client.fs.session.budgets.lock().done(VolumeId::ROOT, 128 << 20);
 }

@@ -17,6 +17,7 @@ mod monitor_disks;
 mod network;
 mod outages;
 mod parity;
+mod quotas;
 mod races;
 mod reboots;
 mod rebuild;

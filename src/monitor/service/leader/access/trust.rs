@@ -23,6 +23,7 @@ use okapifs_protocol::wire::admin;
 use okapifs_protocol::wire::claims;
 use okapifs_protocol::wire::events::EventKind;
 use okapifs_protocol::wire::metadata::{Refusal, Request, Response};
+use okapifs_protocol::wire::quotas;
 use okapifs_protocol::wire::registry::machine_of_agent;
 use okapifs_protocol::wire::trust::{
     self, ClientEntry, Enroll, Enrolled, Enrolling, FOREVER_S, Join, Joined, MemberKind, NEVER_S,
@@ -244,6 +245,7 @@ impl Leadership {
             | admin::Request::AllowDeleting { .. }
             | admin::Request::CreateVolume { .. }
             | admin::Request::SetVolume { .. }
+            | admin::Request::Quotas(quotas::Request::Set { .. })
             | admin::Request::CreateSnapshot { .. }
             | admin::Request::CreateNestedSnapshot { .. }
             | admin::Request::DeleteSnapshot { .. }
@@ -260,7 +262,9 @@ impl Leadership {
             | admin::Request::Overview { .. }
             | admin::Request::Placement => true,
             // These requests check the policy themselves.
-            admin::Request::Mirror(_) | admin::Request::Containers(_) => true,
+            admin::Request::Mirror(_)
+            | admin::Request::Containers(_)
+            | admin::Request::Quotas(_) => true,
             admin::Request::Claims(request) if *request != claims::Request::Names => true,
             _ => policy.admin || policy.subtree.is_empty(),
         };

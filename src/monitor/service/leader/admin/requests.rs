@@ -13,7 +13,7 @@ use okapifs_protocol::crypto::volume::MasterKey;
 use okapifs_protocol::types::{Ino, Limit, ServerId, VolumeId};
 use okapifs_protocol::wire::admin::{Request, Response};
 use okapifs_protocol::wire::metadata::Refusal;
-use okapifs_protocol::wire::{claims, containers, holders, mirrors};
+use okapifs_protocol::wire::{claims, containers, holders, mirrors, quotas};
 use okapifs_runtime::system::panics;
 use okapifs_runtime::task;
 
@@ -171,6 +171,7 @@ impl Leadership {
                 self.serve_activity(request).await.map(Response::Activity)
             }
             Request::Mirror(request) => self.serve_mirror(by, id, request).await,
+            Request::Quotas(request) => self.serve_quotas(by, id, request).await,
             Request::Containers(request) => {
                 self.serve_containers(by.name.clone(), id, request).await
             }
@@ -298,6 +299,7 @@ fn changes_files(request: &Request) -> bool {
         Request::AllowDeleting { .. }
             | Request::CreateVolume { .. }
             | Request::SetVolume { .. }
+            | Request::Quotas(quotas::Request::Set { .. })
             | Request::CreateSnapshot { .. }
             | Request::CreateNestedSnapshot { .. }
             | Request::DeleteSnapshot { .. }

@@ -72,6 +72,7 @@ fn aspect(kind: EventKind) -> Option<Aspect> {
         | EventKind::ServerDuty
         | EventKind::ServerRemoved
         | EventKind::MonitorRemoved
+        | EventKind::QuotaReached
         | EventKind::ClientEvicted => None,
     }
 }

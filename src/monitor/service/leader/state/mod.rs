@@ -57,7 +57,8 @@ use crate::leases::Leases;
 use crate::namespace::query;
 use crate::service::origin::{Origin, OriginId};
 use crate::store::{Store, StoreError};
-use okapifs_protocol::types::{Epoch, MonitorId, ServerId, SessionId, TicketKey};
+use okapifs_protocol::types::{Epoch, MonitorId, ServerId, SessionId, TicketKey, VolumeId};
+use okapifs_protocol::wire::quotas::Account;
 
 /// The reason for each path between voters that fails, by its caller and its listener.
 pub(crate) type BrokenPaths = BTreeMap<(MonitorId, MonitorId), String>;
@@ -93,6 +94,8 @@ pub(crate) struct State {
     /// The stored running time, and the time for which this leader has led.
     pub(crate) running_time: crate::namespace::records::RunningTime,
     pub(crate) event_log: EventLog,
+    /// When each account last got an event for reaching its quota.
+    pub(crate) quotas_reached: BTreeMap<(VolumeId, Account), Duration>,
     pub(crate) loads: Loads,
     pub(crate) released_claims: ReleasedClaims,
     /// The connection of each attached session.
@@ -143,6 +146,7 @@ impl State {
         Ok(Self {
             sessions,
             pins: Pins::default(),
+            quotas_reached: BTreeMap::new(),
             reattached: Vec::new(),
             leases: Leases::new(term),
             contended: Contended::default(),

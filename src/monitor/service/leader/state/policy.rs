@@ -14,7 +14,7 @@
 use crate::namespace::subtrees::Subtree;
 use crate::namespace::{grants, query};
 use crate::store::{Read, StoreError};
-use okapifs_protocol::types::{ClientPolicy, Errno, Ino, SessionId};
+use okapifs_protocol::types::{ClientPolicy, Errno, Ino, SessionId, VolumeId};
 use okapifs_protocol::wire::deferred_ops::DeferredOp;
 use okapifs_protocol::wire::mutations::Op;
 use okapifs_protocol::wire::queries::{Query, SnapshotId};
@@ -82,6 +82,11 @@ impl Restriction {
         self.subtree.is_some()
     }
 
+    /// Returns true if the client may see a part of this volume.
+    pub(crate) fn meets(&self, volume: VolumeId, state: &dyn Read) -> Result<bool, StoreError> {
+        self.subtree.as_ref().map_or(Ok(true), |subtree| subtree.meets(volume, state))
+    }
+
     /// Returns the error with which a query is refused, or `None` if it is allowed.
     pub(crate) fn hides(
         &self,
@@ -100,8 +105,8 @@ impl Restriction {
         if let Query::Freeing { .. } | Query::Encrypted = query {
             return Ok(None);
         }
-        if let (Query::Key { volume, .. }, Some(subtree)) = (query, &self.subtree) {
-            return Ok((!subtree.meets(*volume, state)?).then_some(Errno::AccessDenied));
+        if let Query::Key { volume, .. } = query {
+            return Ok((!self.meets(*volume, state)?).then_some(Errno::AccessDenied));
         }
         if let Query::AsOf { snapshot, query } = query {
             return self.hides_as_of(Some(*snapshot), query, state);
