@@ -20,6 +20,7 @@ use super::lasting::Lasting;
 use super::mount_setup::MountSetup;
 use super::past::Past;
 use super::programs::{Spec, Work};
+use super::setup::VolumeSetup;
 use super::space::SmallDisks;
 use super::stops::Stops;
 use okapifs_protocol::types::Levels;
@@ -27,7 +28,7 @@ use okapifs_runtime::random::Random;
 use okapifs_runtime::sim::SeededRandom;
 use okapifs_runtime::sim::marks::{
     BORROWS_LOCKS, BUFFERED, DATA_REPLAYED, DERIVE, KEEPS_LOCKS, LOSES_LOCKS, MARKS, MOVES_DOWN,
-    OLD_REPLIES, PLACED, REBUILT, RECONNECTS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
+    OLD_REPLIES, OWNER_QUOTA, PLACED, REBUILT, RECONNECTS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE,
 };
 use okapifs_runtime::sim::net::Flaw;
 
@@ -251,6 +252,18 @@ impl Plan {
             |seed| Spec { seed, work: Work::Mapping, volume, threads, pause_ms, moves_one_in };
         let calm = Self::calm(seed, &SeededRandom::new(seed), Shape { mounts: 4, ..Shape::SMALL });
         Self { has_small_sizes: true, programs: (0..3).map(program).collect(), ..calm }
+    }
+
+    /// Users fill their quotas, while leaders and mounts fail during counts and near the limits.
+    pub(super) fn with_filled_quotas(seed: u64) -> Self {
+        let (random, shape) = (&SeededRandom::new(seed), Shape { monitors: 3, ..Shape::SMALL });
+        let (work, volume) = (Work::Quota, Some(VolumeSetup::default()));
+        let program = Spec { seed, work, volume, threads: 3, pause_ms: 500, moves_one_in: 3 };
+        let mut faults = Weather { random, shape }.ambushes(OWNER_QUOTA);
+        let (mark, fault) = (Some(OWNER_QUOTA[0].to_owned()), Fault::new(Kind::Kill, &[LEADER]));
+        faults.push(Timed { at_ms: 3000, mark, lasts_ms: 1000, fault });
+        let calm = Self::calm(seed, random, shape);
+        Self { has_small_sizes: true, programs: vec![program], faults, ..calm }
     }
 
     /// Returns a plan without programs or faults.

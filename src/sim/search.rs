@@ -85,6 +85,12 @@ fn mapped_pages_are_merged_although_extent_maps_are_evicted() {
     assert_eq!(broken, None, "{output}");
 }
 
+#[test]
+fn quotas_of_users_hold_through_elections_and_crashes() {
+    let Outcome { output, broken } = run(&Plan::with_filled_quotas(1));
+    assert_eq!(broken, None, "{output}");
+}
+
 /// Removes the names that a run has reached. Prints the last few that remain, so that a search that
 /// is interrupted has still reported its coverage.
 fn note_reached(unreached: &mut BTreeSet<&str>, outcome: &Outcome) {

@@ -23,6 +23,7 @@ tests![
     entries_are_sorted_selected_moved_and_downloaded,
     archives_are_exact_and_moves_replace_nothing,
     root_sees_folder_sizes_and_mirrors,
+    a_user_sees_their_quota_and_root_the_fullest,
     names_contents_and_other_pages_run_nothing,
     no_old_state_is_shown_while_machines_fail: Waits,
     a_connection_that_stalls_or_breaks_is_noticed_and_loses_nothing,
@@ -86,6 +87,10 @@ fn archives_are_exact_and_moves_replace_nothing() {
 
 fn root_sees_folder_sizes_and_mirrors() {
     play("surveys.js");
+}
+
+fn a_user_sees_their_quota_and_root_the_fullest() {
+    play("quotas.js");
 }
 
 fn the_activity_page_shows_names_as_text() {

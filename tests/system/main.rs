@@ -55,6 +55,7 @@ mod previous_release;
 mod privacy;
 mod privileges;
 mod programs;
+mod quotas;
 mod races;
 mod rebuild;
 mod recover;
@@ -149,6 +150,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("removal", removal::TESTS),
     ("rescue", rescue::TESTS),
     ("volumes", volumes::TESTS),
+    ("quotas", quotas::TESTS),
     ("wal", wal::TESTS),
     ("restore", restore::TESTS),
     ("policies", policies::TESTS),
