@@ -1,14 +1,17 @@
-//! `okapifs history`: lists the versions of a file.
+//! `okapifs history`: lists the versions of a file, or deleted files.
 
 use std::path::{Path, PathBuf};
 
-use serde_json::json;
+use anyhow::ensure;
+use serde_json::{Value, json};
 
 use super::defaults;
+use okapifs_protocol::wire::admin::counted;
 use okapifs_runtime::clock::{local, timestamp};
 use okapifs_runtime::system::beneath::Dir;
+use okapifs_text::path::{self, for_shell};
 use okapifs_text::print;
-use okapifs_tools::restore::{self, Version, printable};
+use okapifs_tools::restore::{self, Snapshot, Version, printable};
 
 /// List the versions of a file, or the files deleted from a directory.
 ///
@@ -21,6 +24,11 @@ pub(super) struct Arguments {
     /// it is on a mount, or else the only mountpoint].
     path: Option<PathBuf>,
 
+    /// List the deleted files of the whole tree that you may read, including the files of deleted
+    /// directories and nested volumes. Files that were only moved are left out.
+    #[arg(short, long)]
+    recursive: bool,
+
     /// Print JSON (described in docs/reference/json.md).
     #[arg(long)]
     json: bool,
@@ -28,15 +36,16 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let path = &arguments.path.clone().map_or_else(defaults::directory, Ok)?;
+    if arguments.recursive {
+        return deleted_below(path, arguments.json);
+    }
     let versions = restore::versions(&std::path::absolute(path)?, &Dir::open)?;
     let is_there = versions.last().is_some_and(|version| version.snapshot.is_none());
     if is_there && versions.last().is_some_and(Version::is_directory) {
         return removed(path, arguments.json);
     }
     if arguments.json {
-        let versions: Vec<_> = versions.iter().map(Version::json).collect();
-        print::line(serde_json::to_string_pretty(&versions)?);
-        return Ok(());
+        return print::json(Value::from_iter(versions.iter().map(Version::json)));
     }
     let heading = ["AS OF", "SIZE", "TO BE READ AT"].map(str::to_owned).to_vec();
     let row = |version: &Version| {
@@ -50,30 +59,19 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
     print::note(format_args!(
         "`okapifs restore {} --at \"TIME\"` brings back a version",
-        printable(path)
+        for_shell(path)
     ));
     Ok(())
 }
 
 fn removed(dir: &Path, json: bool) -> anyhow::Result<()> {
     let removed = restore::removed_from(&std::path::absolute(dir)?, &Dir::open)?;
-    for name in &removed.volumes {
-        let name = printable(name.as_ref());
-        print::note(format_args!(
-            "the volume {name} is gone: it was deleted with its history, or moved"
-        ));
-    }
+    removed.volumes.iter().for_each(|name| note_volume(name.as_ref()));
     let removed = removed.entries;
     if json {
-        let removed: Vec<_> = removed
-            .iter()
-            .map(|(name, (place, snapshot))| {
-                let path = place.dir.path_of(place.way(Some(snapshot)));
-                json!({ "name": name.to_string_lossy(), "snapshot": snapshot.name, "seen": timestamp(snapshot.made).seconds, "path": path.to_string_lossy() })
-            })
-            .collect();
-        print::line(serde_json::to_string_pretty(&removed)?);
-        return Ok(());
+        return print::json(Value::from_iter(removed.iter().map(|(name, (place, snapshot))| {
+            object(name.as_ref(), snapshot, &place.dir.path_of(place.way(Some(snapshot))))
+        })));
     }
     if removed.is_empty() {
         print::note("no snapshot shows a file that has been deleted from this directory");
@@ -83,6 +81,59 @@ fn removed(dir: &Path, json: bool) -> anyhow::Result<()> {
     let rows =
         removed.iter().map(|(name, (_, seen))| vec![printable(name.as_ref()), local(seen.made)]);
     print::table(&std::iter::once(heading).chain(rows).collect::<Vec<_>>());
-    print::note(format_args!("`okapifs restore {}/NAME` brings one back", dir.display()));
+    print::note(format_args!("`okapifs restore {}/NAME` brings one back", for_shell(dir)));
     Ok(())
+}
+
+fn deleted_below(dir: &Path, json: bool) -> anyhow::Result<()> {
+    let whole = if dir.is_dir() { dir.canonicalize()? } else { std::path::absolute(dir)? };
+    ensure!(
+        whole.is_dir() || restore::versions(&whole, &Dir::open)?.iter().any(Version::is_directory),
+        "{} is not a directory: omit -r to list its versions",
+        printable(dir)
+    );
+    let status = print::Status::default();
+    let progress = |count| status.show(format_args!("searched {count} directories"));
+    let deleted = restore::deleted_below(&whole, &progress)?;
+    drop(status);
+    deleted.volumes.iter().for_each(|below| note_volume(&dir.join(below)));
+    if json {
+        print::json(Value::from_iter(deleted.entries.iter().map(|(below, seen)| {
+            let mut object = object(below, &seen.snapshot, &seen.path);
+            object["directory"] = seen.is_directory.into();
+            object
+        })))?;
+    } else if !deleted.entries.is_empty() {
+        let mut rows = vec![["LAST SEEN", "PATH"].map(str::to_owned).to_vec()];
+        rows.extend(deleted.entries.iter().map(|(below, seen)| {
+            let slash = if seen.is_directory { "/" } else { "" };
+            vec![local(seen.snapshot.made), for_shell(&dir.join(below)) + slash]
+        }));
+        print::table(&rows);
+        print::note("`okapifs restore PATH` brings one back");
+    } else if deleted.failures.is_empty() {
+        print::note("no snapshot that you may read shows a file that was deleted from this tree");
+    }
+    deleted.failures.iter().for_each(print::note);
+    ensure!(
+        deleted.failures.is_empty(),
+        "the list is incomplete because of {} above: see `okapifs status`, and run the command again",
+        counted(deleted.failures.len() as u64, "error")
+    );
+    Ok(())
+}
+
+fn note_volume(path: &Path) {
+    let path = printable(path);
+    print::note(format_args!(
+        "the volume {path} is gone: it was deleted with its history, or moved"
+    ));
+}
+
+/// Returns the JSON object of a deleted file that can be read at `path`.
+fn object(name: &Path, snapshot: &Snapshot, path: &Path) -> Value {
+    let mut object = json!({ "snapshot": snapshot.name, "seen": timestamp(snapshot.made).seconds });
+    path::insert(&mut object, "name", name);
+    path::insert(&mut object, "path", path);
+    object
 }

@@ -44,6 +44,21 @@ pub fn unquoted(text: &str) -> Option<PathBuf> {
     Some(OsString::from_vec(bytes).into())
 }
 
+/// Quotes a path so that it can be pasted into a shell, as ls(1) does.
+pub fn for_shell(path: &Path) -> String {
+    let is_visible = |c: char| {
+        let reorders_text = matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        c == ' ' || !(c.is_control() || c.is_whitespace() || reorders_text)
+    };
+    match path.to_str().filter(|text| text.chars().all(is_visible)) {
+        Some(text) if text.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) => {
+            text.to_owned()
+        }
+        Some(text) => format!("'{}'", text.replace('\'', r"'\''")),
+        None => format!("$'{}'", path.as_os_str().as_bytes().escape_ascii()),
+    }
+}
+
 /// Adds a path to a JSON object. JSON has no strings of bytes, so a path that is not UTF-8 is also
 /// added in hex, as `FIELD_hex`.
 pub fn insert(object: &mut Value, field: &str, path: &Path) {
@@ -59,6 +74,15 @@ mod tests {
     use std::ffi::OsStr;
 
     use super::*;
+
+    #[test]
+    fn paths_are_quoted_for_a_shell() {
+        let shown = |bytes: &[u8]| for_shell(Path::new(OsStr::from_bytes(bytes)));
+        assert_eq!(shown("photos/Zoë.jpg".as_bytes()), "photos/Zoë.jpg");
+        assert_eq!(shown("it's $e\u{301}".as_bytes()), "'it'\\''s $e\u{301}'");
+        assert_eq!(shown(b"a\n'\xff"), r"$'a\n\'\xff'");
+        assert_eq!(shown("a\u{202e}".as_bytes()), r"$'a\xe2\x80\xae'");
+    }
 
     #[test]
     fn unusual_names_are_quoted() {

@@ -34,6 +34,11 @@ pub fn all(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> anyhow::Result<
     }
 }
 
+/// Prints a result as JSON.
+pub fn json(value: impl Into<serde_json::Value>) -> anyhow::Result<()> {
+    all([format!("{:#}\n", value.into())])
+}
+
 /// Returns true if standard output has lost its reader, so that an endless command should end.
 pub fn is_closed() -> bool {
     let out = std::io::stdout();

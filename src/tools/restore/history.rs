@@ -4,9 +4,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::place::{Open, Place};
-use super::report::printable;
 use super::snapshots::{VOLUME, if_shown};
 use okapifs_runtime::system::beneath::PathError;
+use okapifs_text::path::for_shell;
 
 /// The observed state of the history at a path.
 #[derive(Debug)]
@@ -53,24 +53,15 @@ impl fmt::Display for History {
             Self::On { dir } => write!(
                 f,
                 "history is on, but {RULE}; `okapifs history {}` lists deleted files",
-                argument(dir)
+                for_shell(dir)
             ),
             Self::Off { volume } => write!(
                 f,
                 "history is off; `okapifs volume set {} --history 30d` turns history on for later changes",
-                volume.as_deref().map_or_else(|| "VOLUME".to_owned(), argument)
+                volume.as_deref().map_or_else(|| "VOLUME".to_owned(), for_shell)
             ),
             Self::Unknown => write!(f, "history may be off; even with history, {RULE}"),
             Self::NotMounted => f.write_str("it is not on an OkapiFS mount"),
         }
-    }
-}
-
-/// Quotes a path for a shell, if it needs that.
-fn argument(path: &Path) -> String {
-    let text = printable(path);
-    match text.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
-        true => text,
-        false => format!("'{}'", text.replace('\'', r"'\''")),
     }
 }

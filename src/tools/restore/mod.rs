@@ -2,6 +2,7 @@
 //!
 //! Everything is read through `.snapshot`, with the permissions of the caller. [`lineage`] follows
 //! a path through the snapshots, and [`removal`] finds the last state of a removed directory.
+//! [`deleted`] searches a whole tree for deleted files, with the help of [`timeline`].
 //!
 //! A restore first finds out what is wanted ([`versions`] for "the version before", [`moment`] for
 //! a time), reads that and the present as [`tree`]s, and compares them in a [`plan`]. Nothing
@@ -10,6 +11,7 @@
 mod apply;
 mod compare;
 mod copy;
+mod deleted;
 mod history;
 mod job;
 mod lineage;
@@ -23,11 +25,13 @@ mod retention;
 mod snapshots;
 mod staging;
 mod stat;
+mod timeline;
 mod tree;
 mod undo;
 mod versions;
 
 pub use compare::is_changed;
+pub use deleted::deleted_below;
 pub use job::{Job, When};
 pub use lineage::{in_snapshot, removed_from};
 pub(crate) use place::Place;

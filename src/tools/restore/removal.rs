@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use super::lineage::{Sighting, sightings};
 use super::place::{Open, Place};
 use super::snapshots::{Snapshot, if_shown};
+use super::stat::Stat;
 use super::tree::{Node, Source, Tree};
 use super::{Error, Watcher};
 use okapifs_protocol::wire::queries::PRESENT_LINKS_ATTRIBUTE;
@@ -99,6 +100,12 @@ fn present_links(dir: &Dir, path: &Path) -> Result<u64, PathError> {
     Ok(value.and_then(|it| String::from_utf8_lossy(&it).parse().ok()).unwrap_or(0))
 }
 
+/// Returns true if a file from a snapshot still exists, so that a name that it lacks now was moved.
+/// A file with fewer names than it had has really lost one.
+pub(super) fn is_moved(dir: &Dir, path: &Path, stat: &Stat) -> Result<bool, PathError> {
+    Ok(present_links(dir, path)? >= if stat.is_dir() { 1 } else { stat.links })
+}
+
 /// Takes the paths that still exist under another name out of a tree, if they are `wanted`. Returns
 /// their number.
 pub(super) fn leave_out_moved(
@@ -109,9 +116,7 @@ pub(super) fn leave_out_moved(
     let moved = Mutex::new(HashSet::new());
     let nodes = Vec::from_iter(tree.nodes.iter().filter(|(path, _)| wanted(path)));
     each_side_by_side(nodes, |(path, Node { source, stat, .. })| {
-        let links = present_links(&source.dir, path)?;
-        // A file with fewer names than it had has really lost one.
-        if links >= if stat.is_dir() { 1 } else { stat.links } {
+        if is_moved(&source.dir, path, stat)? {
             moved.lock().insert(path.clone());
         }
         watcher.go_on()

@@ -53,7 +53,8 @@ impl Snapshot {
     }
 }
 
-fn snapdir(dir: &Dir) -> Result<String, PathError> {
+/// Returns the name that leads to the snapshots of a directory.
+pub(super) fn snapdir(dir: &Dir) -> Result<String, PathError> {
     let name = if_shown(dir.attribute("", "user.okapifs.snapdir"))?.flatten();
     Ok(name.unwrap_or_else(|| SNAPDIR.to_owned()))
 }
