@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use okapifs_config::find;
+use okapifs_text::print;
 use okapifs_tools::admin;
 use okapifs_tools::admin::check::Check;
 
@@ -21,6 +22,10 @@ pub(super) struct Arguments {
     /// Also read and verify every block of every shard.
     #[arg(long)]
     data: bool,
+
+    /// Print JSON (described in docs/reference/json.md).
+    #[arg(long)]
+    json: bool,
 }
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<ExitCode> {
@@ -28,9 +33,15 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
     let deep = arguments.data;
     admin::block_on(async {
         let mut check = Check::begin(&cluster, deep).await?;
+        if arguments.json {
+            check.report_on_stderr();
+        }
         check.records().await?;
         check.stripes().await?;
-        check.advise().await?;
+        let holders = check.advise().await?;
+        if arguments.json {
+            print::json(check.json(&holders))?;
+        }
         Ok(check.conclude())
     })
 }

@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use anyhow::bail;
+use serde_json::{Value, json};
 
 use super::options::consent::Consent;
 use super::options::policy;
@@ -22,7 +23,11 @@ use okapifs_tools::admin::{self, Admin};
 #[derive(clap::Subcommand, Debug)]
 pub(super) enum Command {
     /// List all clients that have joined, with their permissions.
-    List,
+    List {
+        /// Print JSON (described in docs/reference/json.md).
+        #[arg(long)]
+        json: bool,
+    },
     Set(Set),
     /// Revoke a client's access permanently.
     ///
@@ -53,7 +58,7 @@ pub(super) struct Set {
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     admin::run(&cluster, async |admin| match command {
-        Command::List => list(admin).await,
+        Command::List { json } => list(admin, *json).await,
         Command::Set(arguments) => set(arguments, admin).await,
         Command::Revoke { name, consent } => revoke(admin, name, *consent).await,
     })
@@ -110,10 +115,17 @@ fn left_behind(machine: &Machine<'_>) -> Option<String> {
     })
 }
 
-async fn list(admin: &Admin) -> anyhow::Result<()> {
-    let terms = admin.terms().await?;
+async fn list(admin: &Admin, json: bool) -> anyhow::Result<()> {
+    let (clients, terms) = (admin.clients().await?, admin.terms().await?);
+    if json {
+        return print::json(Value::from_iter(clients.iter().map(|client| {
+            let permissions = policy::json(&client.policy, terms.volumes.get(&client.name));
+            let permissions = (!client.revoked).then_some(permissions);
+            json!({ "name": client.name, "revoked": client.revoked, "permissions": permissions })
+        })));
+    }
     let mut rows = vec![["CLIENT", "MAY"].map(str::to_owned).to_vec()];
-    rows.extend(admin.clients().await?.into_iter().map(|client| {
+    rows.extend(clients.into_iter().map(|client| {
         let may = match client.revoked {
             true => "nothing: revoked".to_owned(),
             false => policy::describe(&client.policy, terms.volumes.get(&client.name)),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use serde_json::{Value, json};
 
 use okapifs_config::node_dir::AGENT;
 use okapifs_config::overrides::{Origin, Setting};
@@ -31,6 +32,10 @@ pub(super) struct Arguments {
     /// Show the configuration that `monitor run` or `server run` would use with the same option.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
+
+    /// Print JSON (described in docs/reference/json.md).
+    #[arg(long)]
+    json: bool,
 }
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
@@ -74,8 +79,17 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
             AgentFile::NAME
         );
     }
+    if arguments.json {
+        return print::json(Value::from_iter(rows[1..].iter().map(|row| object(row))));
+    }
     print::table(&rows);
     Ok(())
+}
+
+/// Converts a row to JSON. Its value is in TOML, unless it describes a default in words.
+fn object(row: &[String]) -> Value {
+    let value = row[2].parse::<toml::Value>().map_or_else(|_| json!(row[2]), |it| json!(it));
+    json!({ "file": row[0], "key": row[1], "value": value, "from": row[3] })
 }
 
 /// Lists each mount of `mounts.toml`, and refuses options with which it could not be mounted.
@@ -164,7 +178,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let with = |text: &str| {
             std::fs::write(dir.path().join(MountsFile::NAME), text).expect("written");
-            let arguments = Arguments { dir: Some(dir.path().to_owned()), set: Vec::new() };
+            let arguments =
+                Arguments { dir: Some(dir.path().to_owned()), set: Vec::new(), json: false };
             run(&arguments, None).map_err(|error| format!("{error:#}"))
         };
         assert!(with("garbage").is_err_and(|error| error.contains("mounts.toml, line 1")));

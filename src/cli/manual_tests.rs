@@ -81,6 +81,22 @@ fn every_command_line_in_the_manual_parses() {
     assert!(count > 100 && mistakes.is_empty(), "{count} commands:\n{}", mistakes.join("\n"));
 }
 
+/// Returns the commands that list or judge something, and have no `--json`.
+fn without_json(command: &clap::Command, name: &str) -> Vec<String> {
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let is_report = command.get_name() == "list"
+        || ["List ", "Show ", "Check ", "Describe "].iter().any(|verb| about.starts_with(verb));
+    let has_json = command.get_arguments().any(|it| it.get_long() == Some("json"));
+    let own = (is_report && !has_json && !command.has_subcommands()).then(|| name.to_owned());
+    let below = command.get_subcommands();
+    below.flat_map(|it| without_json(it, &format!("{name} {}", it.get_name()))).chain(own).collect()
+}
+
+#[test]
+fn every_command_that_lists_or_judges_has_json() {
+    assert_eq!(without_json(&Arguments::command(), "okapifs"), [""; 0]);
+}
+
 #[test]
 fn the_tables_of_settings_match_the_code() {
     fn compare<F: ConfigFile>() {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{bail, ensure};
+use serde_json::json;
 
 use super::options::RunOptions;
 use super::options::consent::Consent;
@@ -20,7 +21,11 @@ use okapifs_tools::admin::{self, Admin, machines, tables};
 pub(super) enum Command {
     Run(Run),
     /// List the monitors, showing the leader, the voters and any that lag.
-    List,
+    List {
+        /// Print JSON (described in docs/reference/json.md).
+        #[arg(long)]
+        json: bool,
+    },
     Add(Add),
     Remove(Remove),
     Replace(Replace),
@@ -98,16 +103,19 @@ pub(super) struct Replace {
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     match command {
         Command::Run(Run { dir, run }) => run_monitor::run(dir, &run.set, &run.daemon),
-        Command::List => list(cluster),
+        Command::List { json } => list(*json, cluster),
         Command::Add(arguments) => add(arguments, cluster),
         Command::Remove(arguments) => remove(arguments, cluster),
         Command::Replace(arguments) => replace(arguments, cluster),
     }
 }
 
-fn list(cluster: Option<&str>) -> anyhow::Result<()> {
+fn list(json: bool, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     let status = admin::run(&cluster, Admin::status)?;
+    if json {
+        return print::json(json!(status.monitors));
+    }
     print::table(&tables::monitors(&status));
     Ok(())
 }

@@ -29,7 +29,11 @@ pub(super) struct Arguments {
 #[derive(clap::Subcommand, Debug)]
 enum Command {
     /// List the parked files, and say why each is parked.
-    List,
+    List {
+        /// Print JSON (described in docs/reference/json.md).
+        #[arg(long)]
+        json: bool,
+    },
     /// Write a parked file out as an ordinary file.
     ///
     /// The new file has the content that the cluster stores, with the parked bytes on top.
@@ -56,7 +60,7 @@ enum Command {
 pub(super) fn run(arguments: Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
     let spools = Spools::read(arguments.dir, find::cluster(cluster))?;
     match arguments.command {
-        Command::List => task::block_on(&serving_runtime()?, spools.list()),
+        Command::List { json } => task::block_on(&serving_runtime()?, spools.list(json)),
         Command::Write { name, file } => {
             task::block_on(&serving_runtime()?, spools.write(&name, &file))?;
             print::line(format_args!(

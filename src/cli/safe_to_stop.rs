@@ -2,6 +2,8 @@
 
 use std::process::ExitCode;
 
+use serde_json::json;
+
 use okapifs_config::find;
 use okapifs_protocol::wire::admin::NEXT_REASON;
 use okapifs_text::print;
@@ -25,13 +27,24 @@ pub(super) struct Arguments {
     /// The names of machines, servers or monitors (see `okapifs machine list`).
     #[arg(required = true, value_name = "NAME")]
     servers: Vec<String>,
+
+    /// Print JSON (described in docs/reference/json.md).
+    #[arg(long)]
+    json: bool,
 }
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<ExitCode> {
     admin::run(&find::cluster(cluster)?, async |admin| {
         let verdict = Verdict::of(admin, &arguments.servers).await?;
-        print::line(verdict.sentence.replace(NEXT_REASON, "\nand "));
-        losses::explain(admin, &verdict.losses).await?;
+        if arguments.json {
+            let mut object = json!(verdict.losses);
+            object["safe"] = verdict.is_safe.into();
+            object["text"] = verdict.sentence.into();
+            print::json(object)?;
+        } else {
+            print::line(verdict.sentence.replace(NEXT_REASON, "\nand "));
+            losses::explain(admin, &verdict.losses).await?;
+        }
         Ok(ExitCode::from(u8::from(!verdict.is_safe)))
     })
 }

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use serde_json::json;
+
 use super::options::RunOptions;
 use super::options::consent::Consent;
 use okapifs_config::node_dir::NodeDir;
@@ -21,7 +23,11 @@ use okapifs_tools::admin::{self, Admin, tables};
 #[derive(clap::Subcommand, Debug)]
 pub(super) enum Command {
     /// List all storage servers.
-    List,
+    List {
+        /// Print JSON (described in docs/reference/json.md).
+        #[arg(long)]
+        json: bool,
+    },
     Add(Add),
     Drain(Drain),
     Maintenance(Maintenance),
@@ -179,10 +185,13 @@ fn weight(text: &str) -> Result<u16, String> {
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     match command {
         Command::Run(Run { dir, run }) => run_server::run(dir, &run.set, &run.daemon),
-        Command::List => {
+        Command::List { json } => {
             let cluster = find::cluster(cluster)?;
             let status = admin::run(&cluster, Admin::status)?;
-            print::table(&tables::servers(&status));
+            match json {
+                true => print::json(json!(status.servers))?,
+                false => print::table(&tables::servers(&status)),
+            }
             NodeDir::existing(&find::node_dir(None, cluster.config_dir.to_str())?)
                 .iter()
                 .for_each(fast_server::suggest);

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
+use serde_json::{Value, json};
 
 use okapifs_server as server;
 use okapifs_text::print;
@@ -23,28 +24,38 @@ enum ShardCommand {
     Inspect {
         /// A file below a server's `shards` or `packs` directory.
         path: PathBuf,
+
+        /// Print JSON (described in docs/reference/json.md).
+        #[arg(long)]
+        json: bool,
     },
 }
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    let ShardCommand::Inspect { path } = &arguments.command;
-    inspect(path)
+    let ShardCommand::Inspect { path, json } = &arguments.command;
+    inspect(path, *json)
 }
 
-fn inspect(path: &Path) -> anyhow::Result<ExitCode> {
+fn inspect(path: &Path, json: bool) -> anyhow::Result<ExitCode> {
     let report = server::inspect(path).with_context(|| {
         format!(
             "{} holds no intact shard; its stripe can be read as long as enough of its other shards remain",
             path.display()
         )
     })?;
-    print::line(report.to_string().trim_end());
     let problems = report.problems();
-    for problem in &problems {
-        print::line(format_args!("DAMAGED: {problem}"));
-    }
-    if problems.is_empty() {
-        print::line("every block is intact");
+    if json {
+        let shards = Value::from_iter(report.shards().iter().map(|shard| {
+            let (stripe, index) = (shard.header.ident.stripe, shard.header.index.0);
+            json!({ "stripe": stripe, "shard": index, "offset": shard.offset, "damaged_blocks": shard.damaged_blocks })
+        }));
+        print::json(json!({ "ok": problems.is_empty(), "problems": problems, "shards": shards }))?;
+    } else {
+        print::line(report.to_string().trim_end());
+        problems.iter().for_each(|problem| print::line(format_args!("DAMAGED: {problem}")));
+        if problems.is_empty() {
+            print::line("every block is intact");
+        }
     }
     Ok(ExitCode::from(u8::from(!problems.is_empty())))
 }

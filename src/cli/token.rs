@@ -1,11 +1,14 @@
 //! `okapifs token`: creates, lists and revokes join tokens.
 
 use anyhow::bail;
+use serde_json::{Value, json};
 
 use super::options::policy;
 use okapifs_config::address::NodeAddress;
 use okapifs_config::find;
-use okapifs_protocol::types::{ClientPolicy, MonitorGrant, TokenGrant, TokenHash, TokenRole};
+use okapifs_protocol::types::{
+    ClientPolicy, MonitorGrant, Timestamp, TokenGrant, TokenHash, TokenRole,
+};
 use okapifs_protocol::wire::trust::{FOREVER_S, NEVER_S, Request, Terms, TokenEntry};
 use okapifs_runtime::clock::{Clock, SystemClock};
 use okapifs_text::{duration, print, when, words};
@@ -20,7 +23,11 @@ const LIFETIME_S: u64 = 3600;
 pub(super) enum Command {
     New(New),
     /// List valid tokens, and recently used or expired ones.
-    List,
+    List {
+        /// Print JSON (described in docs/reference/json.md).
+        #[arg(long)]
+        json: bool,
+    },
     /// Revoke a token. Machines that have already joined with it stay members.
     Revoke {
         /// The token's ID from `okapifs token list`, the token itself, or @FILE to read it from a
@@ -101,7 +108,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
     let cluster = find::cluster(cluster)?;
     admin::run(&cluster, async |admin| match command {
         Command::New(arguments) => new(arguments, &cluster, admin).await,
-        Command::List => list(admin).await,
+        Command::List { json } => list(admin, *json).await,
         Command::Revoke { id } => revoke(id, admin).await,
     })
 }
@@ -136,16 +143,19 @@ async fn new(arguments: &New, cluster: &find::Cluster, admin: &Admin) -> anyhow:
     Ok(())
 }
 
-async fn list(admin: &Admin) -> anyhow::Result<()> {
+async fn list(admin: &Admin, json: bool) -> anyhow::Result<()> {
     let (tokens, mut terms) = (tokens::all(admin).await?, admin.terms().await?.tokens);
     let now = SystemClock::new().now();
+    if json {
+        return print::json(Value::from_iter(
+            tokens
+                .iter()
+                .map(|token| object(token, &terms.remove(&token.hash).unwrap_or_default(), now)),
+        ));
+    }
     let heading = ["ID", "ROLE", "NAME", "STATE", "GRANTS"].map(str::to_owned).to_vec();
     let mut rows = vec![heading];
     rows.extend(tokens.into_iter().map(|token| {
-        let role = match token.grant.role {
-            TokenRole::Node => "node",
-            TokenRole::Client => "client",
-        };
         let expires = match token.expires.seconds {
             NEVER_S => "revoked".to_owned(),
             seconds => when::printed(seconds),
@@ -157,7 +167,7 @@ async fn list(admin: &Admin) -> anyhow::Result<()> {
         };
         vec![
             id_of(token.hash),
-            role.to_owned(),
+            role(&token.grant).to_owned(),
             token.grant.name.clone().unwrap_or_else(|| "-".to_owned()),
             state,
             describe(&token.grant, &terms.remove(&token.hash).unwrap_or_default()),
@@ -167,11 +177,45 @@ async fn list(admin: &Admin) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns a token in the JSON format that `docs/reference/json.md` describes.
+fn object(token: &TokenEntry, terms: &Terms, now: Timestamp) -> Value {
+    let state = match token.used {
+        Some(_) => "used",
+        None if token.expires < now => "expired",
+        None => "valid",
+    };
+    json!({
+        "id": id_of(token.hash),
+        "role": role(&token.grant),
+        "name": token.grant.name,
+        "state": state,
+        "expires": Some(token.expires.seconds).filter(|seconds| *seconds != NEVER_S),
+        "used": token.used.as_ref().map(|it| json!({ "name": it.name, "time": it.time.seconds })),
+        "reusable": terms.is_reusable,
+        "monitor": monitor(&token.grant),
+        "permissions": policy::json(&token.grant.policy, terms.volumes.as_ref()),
+    })
+}
+
+fn role(grant: &TokenGrant) -> &'static str {
+    match grant.role {
+        TokenRole::Node => "node",
+        TokenRole::Client => "client",
+    }
+}
+
+fn monitor(grant: &TokenGrant) -> &'static str {
+    match grant.monitor {
+        MonitorGrant::Never => "never",
+        MonitorGrant::WhileFew => "auto",
+        MonitorGrant::Always => "always",
+    }
+}
+
 fn describe(grant: &TokenGrant, terms: &Terms) -> String {
     let monitor = match grant.monitor {
-        MonitorGrant::Never => "",
-        MonitorGrant::WhileFew => " monitor=auto",
-        MonitorGrant::Always => " monitor=always",
+        MonitorGrant::Never => String::new(),
+        _ => format!(" monitor={}", monitor(grant)),
     };
     let reusable = if terms.is_reusable { " reusable" } else { "" };
     format!("{}{monitor}{reusable}", policy::describe(&grant.policy, terms.volumes.as_ref()))

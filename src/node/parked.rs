@@ -1,13 +1,16 @@
 //! Lists, writes out and discards the changes that this machine's mounts have parked.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::locked_volume::connect;
@@ -18,7 +21,7 @@ use okapifs_client::parked::{self, Place};
 use okapifs_config::find::Cluster;
 use okapifs_protocol::types::{Errno, Ino, sealed};
 use okapifs_protocol::wire::admin::{Request, Response};
-use okapifs_text::print;
+use okapifs_text::{path, print};
 use okapifs_tools::admin::{Admin, payload};
 
 /// The list shows inode numbers instead of paths if the cluster does not answer within this time.
@@ -68,8 +71,11 @@ impl Spools {
     }
 
     /// Prints one row for each parked file.
-    pub async fn list(&self) -> anyhow::Result<()> {
+    pub async fn list(&self, json: bool) -> anyhow::Result<()> {
         if self.entries.is_empty() {
+            if json {
+                return print::json(json!([]));
+            }
             print::line("nothing is parked");
             return Ok(());
         }
@@ -97,6 +103,16 @@ impl Spools {
                 }
             }
             fs.shutdown().await.into_iter().for_each(print::note);
+        }
+        if json {
+            return print::json(Value::from_iter(found.into_iter().flat_map(|(entry, rows)| {
+                match rows {
+                    Ok(rows) => Vec::from_iter(rows.iter().map(|row| row.json(entry, &paths))),
+                    Err(error) => {
+                        vec![json!({ "name": entry.name(), "reason": error.to_string() })]
+                    }
+                }
+            })));
         }
         let mut table = vec![["NAME", "BYTES", "FILE", "WHY"].map(str::to_owned).to_vec()];
         for (entry, rows) in found {
@@ -206,14 +222,35 @@ impl Row {
             }
             None => path(self.ino),
         };
-        let reason = match entry.header.as_ref().filter(|_| entry.awaits_replay()) {
+        vec![self.name.clone(), self.bytes.to_string(), file, self.reason(entry)]
+    }
+
+    fn json(&self, entry: &Entry, paths: &BTreeMap<Ino, Vec<u8>>) -> Value {
+        let mut object =
+            json!({ "name": self.name, "bytes": self.bytes, "reason": self.reason(entry) });
+        if self.ino == CHANGES {
+            return object;
+        }
+        object["inode"] = json!(self.ino);
+        let known = |ino| paths.get(&ino).map(|path| PathBuf::from(OsStr::from_bytes(path)));
+        let file = match &self.place {
+            Some(place) => known(place.dir).map(|dir| dir.join(OsStr::from_bytes(&place.path))),
+            None => known(self.ino),
+        };
+        if let Some(file) = file {
+            path::insert(&mut object, "path", &file);
+        }
+        object
+    }
+
+    fn reason(&self, entry: &Entry) -> String {
+        match entry.header.as_ref().filter(|_| entry.awaits_replay()) {
             Some(header) => format!(
                 "it waits for a writable mount of the very directory that was at {}",
                 header.owner.mountpoint
             ),
-            None => self.reason,
-        };
-        vec![self.name, self.bytes.to_string(), file, reason]
+            None => self.reason.clone(),
+        }
     }
 }
 

@@ -105,7 +105,7 @@ fn inspect_segment(file: &dyn DiskFile) -> Result<Report, InspectError> {
 }
 
 impl Report {
-    pub(crate) fn shards(&self) -> &[ShardReport] {
+    pub fn shards(&self) -> &[ShardReport] {
         match self {
             Self::Shard(shard) => std::slice::from_ref(shard),
             Self::Segment { shards, .. } => shards,

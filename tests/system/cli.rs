@@ -3,13 +3,16 @@
 
 use std::fs;
 use std::net::TcpListener;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use crate::common::cluster::{Cluster, OKAPIFS, need_fuse, send, success, text};
+use serde_json::{Value, json};
+
+use crate::common::cluster::{Cluster, OKAPIFS, need_fuse, parse_json, send, success, text};
 use crate::common::daemons::Mount;
+use crate::common::files::files_below;
 use crate::common::mounts::{shell, shell_as};
 use crate::common::runner::{runs_in, tests};
 use crate::common::tools::need;
@@ -28,6 +31,7 @@ tests![
     machines_are_known_by_their_names,
     a_dead_mount_is_cleared_by_its_owner_alone,
     config_shows_the_effective_settings_and_their_sources,
+    lists_and_verdicts_are_printed_as_json,
     setup_installs_and_removes,
     manual_pages_are_written,
 ];
@@ -143,6 +147,57 @@ fn edit(path: &str, from: &str, to: &str) {
     let text = fs::read_to_string(path).expect("read");
     assert!(text.contains(from), "{path}: {text}");
     fs::write(path, text.replace(from, to)).expect("written");
+}
+
+fn lists_and_verdicts_are_printed_as_json() {
+    let cluster = Cluster::new(3, 2, 1);
+    let output = |line: &str| cluster.okapifs(&Vec::from_iter(line.split(' ').chain(["--json"])));
+    let ask = |line: &str| parse_json(&output(line));
+    let refusal = |line: &str| {
+        let output = output(line);
+        assert_eq!(output.status.code(), Some(1), "{line}: {}", text(&output));
+        serde_json::from_slice::<Value>(&output.stdout).expect("only JSON")
+    };
+    let keys = |it: &Value| Vec::from_iter(it.as_object().expect("an object").keys().cloned());
+    for (line, field) in [("server list", "servers"), ("monitor list", "monitors")] {
+        assert_eq!(keys(&ask(line)[0]), keys(&cluster.status()[field][0]));
+    }
+    assert_eq!(ask("client list")[0]["permissions"]["admin"], true);
+    let token = cluster.okapifs(&["token", "new", "--role", "client", "--ro", "--reusable"]);
+    let tokens = ask("token list");
+    assert!(!tokens.to_string().contains(String::from_utf8_lossy(&token.stdout).trim()));
+    let token = tokens.as_array().expect("a list").iter().find(|it| it["reusable"] == true);
+    let token = token.expect("it is listed");
+    let facts = [&token["state"], &token["expires"], &token["permissions"]["read_only"]];
+    assert_eq!(json!(facts), json!(["valid", null, true]));
+    assert_eq!(ask(&format!("parked list --dir {}", cluster.scratch().display())), json!([]));
+    let settings = ask(&format!("config {}/client", cluster.root().display()));
+    assert!(settings[0]["key"] == "monitors" && settings[0]["value"].is_array(), "{settings}");
+
+    shell(&cluster.mnt(), "head -c 1M /dev/urandom > file; sync file");
+    cluster.wait_healthy();
+    let file = cluster.mnt().join("file").display().to_string();
+    let layout = &ask(&format!("where {file}"))[0];
+    assert_eq!(layout["size"], 1 << 20);
+    assert_eq!(layout["extents"][0]["stripe"], layout["stripes"][0]["id"]);
+    assert_eq!(ask(&format!("why {file}"))[0]["servers_to_spare"], 1);
+    assert_eq!(ask("safe-to-stop server-1")["safe"], true);
+    assert_eq!(refusal("safe-to-stop server-1 server-2")["files_unreadable"][0], layout["inode"]);
+    assert_eq!(ask("check")["ok"], true);
+
+    // Without its parity and one of its data shards, the stripe cannot be read.
+    let shard = |index: usize| {
+        let server = layout["stripes"][0]["servers"][index].as_str().expect("a name");
+        files_below(&cluster.root().join(server).join("shards")).remove(0)
+    };
+    assert_eq!(ask(&format!("shard inspect {}", shard(0).display()))["ok"], true);
+    for path in [shard(0), shard(2)] {
+        let file = fs::File::options().write(true).open(path).expect("opened");
+        file.write_all_at(&[0; 64], 16 << 10).expect("written");
+    }
+    let checked = refusal("check --data");
+    assert_eq!(checked["files_unreadable"], json!([layout["inode"]]));
+    assert_eq!(checked["problems"][0]["server"], layout["stripes"][0]["servers"][0]);
 }
 
 fn a_running_cluster_is_not_harmed() {

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::common::cluster::{Cluster, OKAPIFS, is_okapifs, pids_in, send, success, text};
+use crate::common::cluster::{
+    Cluster, OKAPIFS, is_okapifs, parse_json, pids_in, send, success, text,
+};
 use crate::common::daemons::Mount;
 use crate::common::mounts::{finish, read_line, shell, spawn};
 use crate::common::runner::tests;
@@ -123,6 +125,8 @@ fn status_leads_to_a_parked_conflict_that_is_stored_encrypted() {
     let listed = text(&cluster.okapifs(&["parked", "list", "--dir", &dir]));
     let row = listed.lines().find(|row| row.contains(" /report ")).expect(&listed);
     let name = row.split(' ').next().expect("a name");
+    let object = &parse_json(&cluster.okapifs(&["parked", "list", "--json", "--dir", &dir]))[0];
+    assert!(object["name"] == name && object["path"] == "/report", "{object}");
     cluster.have_done(&["parked", "write", name, &output.to_string_lossy(), "--dir", &dir]);
     assert_eq!(fs::read(output).expect("read"), b"my diagnosis\n");
     assert!(!cluster.okapifs(&["parked", "discard", name, "--dir", &dir]).status.success());

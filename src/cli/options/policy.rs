@@ -1,6 +1,7 @@
 //! The command-line options for a client's permissions, shared by `token new` and `client set`.
 
 use anyhow::{Context, bail};
+use serde_json::{Value, json};
 
 use okapifs_protocol::types::{ClientPolicy, IdRange, Ino};
 use okapifs_protocol::wire::activity;
@@ -121,6 +122,20 @@ pub(crate) fn describe(policy: &ClientPolicy, volumes: Option<&String>) -> Strin
     }
     words.extend(volumes.map(|path| format!("volumes={path}")));
     words.join(" ")
+}
+
+/// Returns a policy in the JSON format that `docs/reference/json.md` describes.
+pub(crate) fn json(policy: &ClientPolicy, volumes: Option<&String>) -> Value {
+    let range =
+        |it: &IdRange| json!({ "local": it.local, "cluster": it.cluster, "count": it.count });
+    json!({
+        "read_only": policy.read_only,
+        "subtree": format!("/{}", String::from_utf8_lossy(&policy.subtree)),
+        "uid_map": Value::from_iter(policy.id_map.iter().map(range)),
+        "root_squash": policy.root_squash,
+        "admin": policy.admin,
+        "volumes": volumes,
+    })
 }
 
 fn below_root(option: &str, path: &str) -> anyhow::Result<String> {

@@ -15,10 +15,12 @@ pub mod lost;
 mod servers;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use serde_json::{Value, json};
 
 use self::faults::{Fault, Readability, Wrong, healed, readability, wrong_shards};
 use self::servers::Servers;
@@ -38,15 +40,23 @@ const DEEP_PORTION_STRIPES: u32 = 64;
 const UNREACHABLE_LISTED_MAX: u64 = 100;
 /// How often the command asks whether the scans have ended.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// The most problems that the JSON lists.
+const JSON_PROBLEMS_MAX: usize = 1000;
+
+/// Prints a line of the report.
+type Say = fn(fmt::Arguments<'_>);
 
 /// A running check.
 pub struct Check {
     admin: Admin,
     servers: Servers,
     deep: bool,
+    say: Say,
     records: u64,
     stripes: u64,
     problems: u64,
+    /// The first problems, as JSON.
+    listed: Vec<Value>,
     /// The number of problems that are only shards without a verdict.
     unchecked: u64,
     /// The number of listed stripes whose only problem is an unreachable server.
@@ -81,14 +91,21 @@ impl Check {
             admin,
             servers,
             deep,
+            say: |text| print::line(text),
             records: 0,
             stripes: 0,
             problems: 0,
+            listed: Vec::new(),
             unchecked: 0,
             unreachable_listed: 0,
             unlisted: BTreeMap::new(),
             unreadable: Vec::new(),
         })
+    }
+
+    /// Keeps standard output free for the JSON.
+    pub fn report_on_stderr(&mut self) {
+        self.say = |text| print::note(text);
     }
 
     /// Checks the monitors' own records.
@@ -105,7 +122,7 @@ impl Check {
                 status = print::Status::default();
             }
             for problem in problems {
-                self.problem(problem);
+                self.problem(&problem, json!({}));
             }
             status.show(format_args!("checked {}", counted(self.records, "record")));
             cursor = next;
@@ -135,17 +152,14 @@ impl Check {
         }
     }
 
-    /// Returns the [holders](lost::holders) of the unreadable stripes that the check has found.
-    pub(crate) async fn holders(&self) -> anyhow::Result<Holders> {
-        lost::holders(&self.admin, &self.unreadable).await
-    }
-
-    /// Prints how to give up the unreadable stripes, if there are any.
-    pub async fn advise(&self) -> anyhow::Result<()> {
-        match self.unreadable.len() {
-            0 => Ok(()),
-            stripes => lost::advise(&self.admin, stripes, self.holders().await?).await,
+    /// Prints how to give up the unreadable stripes, if there are any. Returns their
+    /// [holders](lost::holders).
+    pub async fn advise(&self) -> anyhow::Result<Holders> {
+        let holders = lost::holders(&self.admin, &self.unreadable).await?;
+        if !self.unreadable.is_empty() {
+            lost::advise(&self.admin, self.unreadable.len(), &holders, self.say).await?;
         }
+        Ok(holders)
     }
 
     async fn portion(
@@ -190,7 +204,7 @@ impl Check {
             }
             self.unreachable_listed += u64::from(only_lacks_servers(&stripe, &wrong));
             let names = self.names(files).await?;
-            bar.suspend(|| self.tell(&stripe, &wrong, &names));
+            bar.suspend(|| self.tell(&stripe, &wrong, (files, &names)));
         }
         Ok(())
     }
@@ -220,22 +234,25 @@ impl Check {
         Ok(names.join(", "))
     }
 
-    fn tell(&mut self, stripe: &StripeRecord, wrong: &[Wrong], names: &str) {
+    fn tell(&mut self, stripe: &StripeRecord, wrong: &[Wrong], (files, names): (&[Ino], &str)) {
         for one in wrong {
             let server = self.servers.name(one.server);
-            self.problem(format!(
+            let text = format!(
                 "stripe {}, shard {} on {server}: {}; files: {names}",
                 stripe.id, one.index, one.fault
-            ));
+            );
+            let server = self.servers.short_name(one.server);
+            let place = json!({ "stripe": stripe.id, "shard": one.index, "server": server, "files": files });
+            self.problem(&text, place);
             self.unchecked += u64::from(one.fault.is_unchecked());
         }
         let (id, spare) = (stripe.id, stripe.width.parity);
         match readability(wrong, spare) {
             Readability::Readable => return,
-            Readability::Unknown => print::line(format_args!(
+            Readability::Unknown => (self.say)(format_args!(
                 "  stripe {id} depends on shards that were not checked: bring their servers back, and check again. It is lost only if they are"
             )),
-            Readability::Lost { bad } => print::line(format_args!(
+            Readability::Lost { bad } => (self.say)(format_args!(
                 "  stripe {id} CANNOT BE READ as a whole: it has {} at the same block and can spare {spare}",
                 counted(bad as u64, "bad shard")
             )),
@@ -247,7 +264,7 @@ impl Check {
         for (server, shards) in &self.unlisted {
             self.problems += shards;
             self.unchecked += shards;
-            print::line(format_args!(
+            (self.say)(format_args!(
                 "{} on {} could not be checked, because the server does not answer: follow the advice of `okapifs status`, and check again. Parity covers them",
                 counted(*shards, "more shard"),
                 self.servers.name(*server)
@@ -255,9 +272,28 @@ impl Check {
         }
     }
 
-    fn problem(&mut self, text: String) {
+    /// Reports a problem. `object` has the JSON fields that say where it is.
+    fn problem(&mut self, text: &str, mut object: Value) {
         self.problems += 1;
-        print::line(text);
+        (self.say)(format_args!("{text}"));
+        if self.listed.len() < JSON_PROBLEMS_MAX {
+            object["text"] = text.into();
+            self.listed.push(object);
+        }
+    }
+
+    /// Returns the result in the JSON format that `docs/reference/json.md` describes.
+    pub fn json(&self, holders: &Holders) -> Value {
+        json!({
+            "ok": self.problems == 0,
+            "records": self.records,
+            "stripes": self.stripes,
+            "problems": self.listed,
+            "omitted": self.problems - self.listed.len() as u64,
+            "unchecked_shards": self.unchecked,
+            "unreadable": self.unreadable.len(),
+            "files_unreadable": holders.files,
+        })
     }
 
     pub fn conclude(&self) -> ExitCode {
@@ -268,7 +304,7 @@ impl Check {
             (false, 0) => "blocks not read, see --data".to_owned(),
             (false, _) => format!("{unchecked} not checked; blocks not read, see --data"),
         };
-        print::line(format_args!(
+        (self.say)(format_args!(
             "checked {} and {} ({what}): {}",
             counted(self.records, "record"),
             counted(self.stripes, "stripe"),

@@ -12,7 +12,7 @@ use okapifs_protocol::wire::shards::ShardId;
 pub struct Safety {
     stripes: u64,
     /// How many more shards the weakest stripe can lose. Negative if that stripe is unreadable.
-    spare: Option<i32>,
+    pub spare: Option<i32>,
     /// The servers that are down or in maintenance, each with the number of affected stripes.
     pub away: BTreeMap<ServerId, u64>,
     /// The servers that are still scanning their disks, each with the number of affected stripes.

@@ -8,13 +8,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
+use super::Say;
 use crate::admin::{Admin, payload, unexpected};
 use okapifs_config::{find, xattr};
 use okapifs_protocol::types::{Ino, StripeId};
 use okapifs_protocol::wire::admin::{Request, Response, Status, counted};
 use okapifs_protocol::wire::holders::{Holders, STRIPES_MAX};
-use okapifs_text::path::quoted;
-use okapifs_text::{print, when};
+use okapifs_text::path::{for_shell, quoted};
+use okapifs_text::when;
 
 /// The number of paths in one request.
 const PATHS_MAX: usize = 128;
@@ -38,29 +39,34 @@ pub async fn holders(admin: &Admin, stripes: &[StripeId]) -> anyhow::Result<Hold
 }
 
 /// Prints the steps that give up this many unreadable stripes.
-pub(super) async fn advise(admin: &Admin, stripes: usize, holders: Holders) -> anyhow::Result<()> {
-    print::line(format_args!(
+pub(super) async fn advise(
+    admin: &Admin,
+    stripes: usize,
+    holders: &Holders,
+    say: Say,
+) -> anyhow::Result<()> {
+    say(format_args!(
         "\n{} cannot be read. If a missing server or disk can return, bring it back instead of taking these steps.",
         counted(stripes as u64, "stripe")
     ));
-    print::line(
-        "* Restore the files that you need from a backup or an older snapshot, before you delete a snapshot or a mirror runs again. Copy any that are still readable out of the cluster.",
-    );
-    list_files(admin, &holders).await?;
-    list_snapshots(admin, &holders).await?;
-    print::line(
-        "* Run `okapifs check` again, because removing a file can add a snapshot to the history.\n",
-    );
+    say(format_args!(
+        "* Restore the files that you need from a backup or an older snapshot, before you delete a snapshot or a mirror runs again. Copy any that are still readable out of the cluster."
+    ));
+    list_files(admin, holders, say).await?;
+    list_snapshots(admin, holders, say).await?;
+    say(format_args!(
+        "* Run `okapifs check` again, because removing a file can add a snapshot to the history.\n"
+    ));
     Ok(())
 }
 
-async fn list_files(admin: &Admin, holders: &Holders) -> anyhow::Result<()> {
+async fn list_files(admin: &Admin, holders: &Holders, say: Say) -> anyhow::Result<()> {
     if holders.files.is_empty() {
         return Ok(());
     }
-    print::line(
-        "* Remove or replace these files (`find MOUNT -inum INODE` shows hard links and decrypted names):",
-    );
+    say(format_args!(
+        "* Remove or replace these files (`find MOUNT -inum INODE` shows hard links and decrypted names):"
+    ));
     for some in Vec::from_iter(holders.files.iter().copied()).chunks(PATHS_MAX) {
         let paths = payload!(admin.ask(&Request::Paths(some.to_vec())).await?, Response::Paths)?;
         for (ino, path) in some.iter().zip(paths) {
@@ -68,19 +74,19 @@ async fn list_files(admin: &Admin, holders: &Holders) -> anyhow::Result<()> {
                 Some(path) => quoted(Path::new(OsStr::from_bytes(&path))),
                 None => "a removed file that a program must close; see `okapifs who`".to_owned(),
             };
-            print::line(format_args!("    {name} (inode {ino})"));
+            say(format_args!("    {name} (inode {ino})"));
         }
     }
     Ok(())
 }
 
-async fn list_snapshots(admin: &Admin, holders: &Holders) -> anyhow::Result<()> {
+async fn list_snapshots(admin: &Admin, holders: &Holders, say: Say) -> anyhow::Result<()> {
     if holders.snapshots.is_empty() {
         return Ok(());
     }
-    print::line(
-        "* Delete the snapshots that show the lost data. This also deletes their versions of all other files:",
-    );
+    say(format_args!(
+        "* Delete the snapshots that show the lost data. This also deletes their versions of all other files:"
+    ));
     let (volumes, mirrors) = (admin.volumes().await?, admin.mirrors().await?);
     let protections = admin.protections().await?;
     let mount = root_mount(&admin.status().await?).unwrap_or_else(|| "MOUNT".into());
@@ -91,20 +97,20 @@ async fn list_snapshots(admin: &Admin, holders: &Holders) -> anyhow::Result<()> 
         let mut protected = protection.into_iter().flat_map(|protection| &protection.snapshots);
         if let Some((_, left_s)) = protected.find(|(protected, _)| protected == name) {
             let end = when::printed((UNIX_EPOCH.elapsed()?.as_secs() + left_s).cast_signed());
-            print::line(format_args!(
+            say(format_args!(
                 "    # {name} of {} is protected until {end}: check again then, or see `okapifs volume unprotect --help`",
                 quoted(volume.path.as_ref())
             ));
             continue;
         }
         for mirror in mirrors.iter().filter(|mirror| mirror.bases.contains(name)) {
-            print::line(format_args!(
+            say(format_args!(
                 "    # without {name}, the next run of the mirror at {}:{} compares all files",
                 mirror.host, mirror.destination
             ));
         }
-        let directory = shell_word(&format!("{mount}{}", volume.path));
-        print::line(format_args!("    okapifs snapshot delete {} {directory}", shell_word(name)));
+        let directory = for_shell(format!("{mount}{}", volume.path).as_ref());
+        say(format_args!("    okapifs snapshot delete {} {directory}", for_shell(name.as_ref())));
     }
     Ok(())
 }
@@ -118,12 +124,4 @@ fn root_mount(status: &Status) -> Option<String> {
         xattr::get(path, "user.okapifs.cluster").is_ok_and(|cluster| cluster == id)
             && find::directory_of(path).is_ok_and(|ino| ino == Ino::ROOT)
     })
-}
-
-/// Quotes a word for the shell, unless it is plain.
-fn shell_word(word: &str) -> String {
-    match word.chars().all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c)) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
 }

@@ -74,6 +74,11 @@ impl Servers {
         server_text(&self.named, server)
     }
 
+    /// Returns only the name of a server, or `None` if it has been removed.
+    pub(super) fn short_name(&self, server: ServerId) -> Option<&str> {
+        self.named.iter().find(|it| it.id == server).map(|it| &*it.name)
+    }
+
     /// Queries all servers in parallel for their shards of these stripes. The shards of a server
     /// that does not reply get no verdict.
     pub(super) async fn verdicts<'a>(
