@@ -85,9 +85,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
     let dir = arguments.dir.clone().map_or_else(defaults::directory, Ok)?;
     let rows = quotas::at(&dir, cluster)?;
     if arguments.json {
-        print::line(serde_json::to_string_pretty(&Vec::from_iter(
-            rows.iter().map(quotas::named_json),
-        ))?);
+        print::json(Vec::from_iter(rows.iter().map(quotas::named_json)))?;
     } else if rows.is_empty() {
         print::note(format_args!(
             "no quota for a user or a group applies to you in {}",
