@@ -18,6 +18,7 @@ tests![
     one_user_fills_a_quota_from_two_mounts_and_the_others_go_on,
     a_group_shares_a_quota_and_users_see_only_their_own: Quick,
     quotas_follow_the_id_map_of_a_mount,
+    a_restore_that_a_quota_stops_leaves_the_present_files,
 ];
 
 const MIB: u64 = 1 << 20;
@@ -169,4 +170,21 @@ fn quotas_follow_the_id_map_of_a_mount() {
     assert_eq!((used_bytes(guest, ALICE), used_bytes(mnt, BOB)), (MIB, MIB));
     assert_eq!(quotas(ALICE, guest)[0]["id"], ALICE);
     succeeds(ALICE, mnt, "head -c 2M /dev/zero > unmapped");
+}
+
+fn a_restore_that_a_quota_stops_leaves_the_present_files() {
+    let cluster = Cluster::new(3, 2, 1);
+    open_to_users(&cluster);
+    let mnt = &cluster.mnt();
+    succeeds(0, mnt, "chmod 777 .");
+    succeeds(ALICE, mnt, "head -c 900K /dev/zero | tee writable fits > read-only");
+    succeeds(0, mnt, "okapifs snapshot create old .");
+    succeeds(ALICE, mnt, "echo new | tee writable > read-only; chmod 444 read-only");
+    succeeds(ALICE, mnt, "head -c 900K /dev/urandom > fits");
+    succeeds(0, mnt, "okapifs snapshot create new .; okapifs quota set . --each-user 1M");
+    for name in ["writable", "read-only"] {
+        fails(ALICE, mnt, &format!("okapifs restore {name} --snapshot old"), "raise the quota");
+        assert_eq!(fs::read_to_string(mnt.join(name)).expect("it stays"), "new\n");
+    }
+    succeeds(ALICE, mnt, "okapifs restore fits --snapshot old; cmp fits .snapshot/old/fits");
 }

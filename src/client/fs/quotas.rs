@@ -144,7 +144,12 @@ impl Fs {
             return Ok(encode(&Vec::<Row>::new()));
         }
         let id_map = self.session.id_map();
-        let groups = groups.iter().map(|gid| Account::Group(id_map.policy().to_cluster(*gid)));
+        // Root's new files can count against a group of which root is not a member.
+        let inherited = self.attr(dir).await?.inherited_group().filter(|_| uid == 0);
+        let groups = groups
+            .iter()
+            .chain(&inherited)
+            .map(|gid| Account::Group(id_map.policy().to_cluster(*gid)));
         let mut accounts = Vec::from_iter(groups);
         accounts.push(Account::User(id_map.policy().to_cluster(uid)));
         accounts.sort();

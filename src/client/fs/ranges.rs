@@ -103,14 +103,11 @@ impl Fs {
         let behind = range.end - size.clamp(range.start, range.end);
         // Within the current size, up to `stored` bytes may be allocated already.
         let before = (range.end - range.start - behind).saturating_sub(stored);
-        let room = self.space(file.ino).await?.free_bytes;
-        match attr {
-            _ if behind + before > room => Err(Errno::NoSpace),
-            Some(attr) => {
-                self.check_allowance(Owners::of(&attr), Amount::of_bytes(behind + before)).await
-            }
-            None => Ok(()),
+        if let Some(attr) = attr {
+            self.check_allowance(Owners::of(&attr), Amount::of_bytes(behind + before)).await?;
         }
+        let room = self.space(file.ino).await?.free_bytes;
+        if behind + before > room { Err(Errno::NoSpace) } else { Ok(()) }
     }
 
     /// Finds the next data or the next hole.

@@ -10,14 +10,17 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FileType, Mode, OFlags, fstatvfs, mknodat, symlinkat};
+use rustix::fs::{FallocateFlags, FileType, Mode, OFlags, fallocate, fstatvfs, mknodat, symlinkat};
 use rustix::io::Errno;
 
 use super::POLL_INTERVAL;
 use super::compare::Side;
+use super::snapshots::VOLUME;
 use super::stat::Stat;
-use okapifs_runtime::system::beneath::{Dir, PathError};
-use okapifs_runtime::system::copy::{copy_rights, copy_times, is_allowed};
+use okapifs_protocol::wire::decode;
+use okapifs_protocol::wire::quotas::{OWN_ATTRIBUTE, Row};
+use okapifs_runtime::system::beneath::{Dir, PathError, by_descriptor};
+use okapifs_runtime::system::copy::{copy_rights, copy_times, is_allowed, xattr};
 
 /// Space in a quota may stay reserved for this long after a mount has used or freed it.
 pub(super) const QUOTA_DELAY: Duration = Duration::from_secs(5);
@@ -66,6 +69,13 @@ pub(super) fn overwrite_file(
         if is.ino() != present.ino {
             return Err(Errno::STALE.into());
         }
+        // A large file is cloned in portions, and its owner's quota must not stop that halfway.
+        let growth = from.stat.stored.saturating_sub(present.stored);
+        if growth > 0
+            && let Err(Errno::DQUOT) = fallocate(&new, FallocateFlags::KEEP_SIZE, is.len(), growth)
+        {
+            return Err(Errno::DQUOT.into());
+        }
         if is.len() > from.stat.size {
             new.set_len(from.stat.size)?;
         }
@@ -96,6 +106,9 @@ pub(super) fn copy_within_quota(
                 done => return done,
             }
         }
+        if present.is_some() && has_own_quota(to)? {
+            return Err(Errno::DQUOT).map_err(to.error(name));
+        }
         if present.take().is_some() {
             to.remove(name, false)?;
         }
@@ -109,6 +122,20 @@ pub(super) fn copy_within_quota(
             done => return done,
         }
     }
+}
+
+/// Returns true if a quota of the caller or of its groups applies in a directory. The free space does
+/// not show those, so a copy might not fit even after the present file is removed.
+fn has_own_quota(dir: &Dir) -> Result<bool, PathError> {
+    let rows: Vec<Row> = match xattr(&by_descriptor(dir), OWN_ATTRIBUTE.as_ref()) {
+        // The mount runs the previous release.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::NODATA) => Vec::new(),
+        read => {
+            read.and_then(|rows| decode(&rows).map_err(io::Error::other)).map_err(dir.error(""))?
+        }
+    };
+    let volume = dir.number("", VOLUME)?;
+    Ok(rows.iter().any(|row| Some(row.volume.0) == volume))
 }
 
 /// Returns true if a file cannot be opened for writing, although it may still be replaced.
