@@ -9,10 +9,9 @@ use okapifs_config::find;
 use okapifs_protocol::crypto::volume::MasterKey;
 use okapifs_protocol::types::{ClusterId, MonitorRole};
 use okapifs_protocol::wire::admin::{Request, Response};
-use okapifs_protocol::wire::events::EventKind;
 use okapifs_runtime::system::files::write_atomic;
 use okapifs_text::{self as text, print};
-use okapifs_tools::admin::volumes::Volume;
+use okapifs_tools::admin::volumes::is_key_new;
 use okapifs_tools::admin::{self, Admin, payload};
 
 /// Back up or restore the master encryption key.
@@ -71,7 +70,7 @@ async fn save(admin: &Admin, cluster: ClusterId, file: &Path, yes: bool) -> anyh
     );
     let exposure = whole_key(admin).await?;
     if let Some(exposure) = exposure.as_ref().filter(|_| !yes)
-        && is_new(admin).await?
+        && is_key_new(admin).await?
     {
         consent::confirm(exposure)?;
     }
@@ -91,12 +90,6 @@ async fn save(admin: &Admin, cluster: ClusterId, file: &Path, yes: bool) -> anyh
     ));
     exposure.into_iter().for_each(print::note);
     Ok(())
-}
-
-/// Returns true if no administrator is known to have had the master key.
-async fn is_new(admin: &Admin) -> anyhow::Result<bool> {
-    Ok(admin.events(0).await?.iter().all(|event| event.kind != EventKind::KeyGiven)
-        && Volume::all(admin).await?.iter().all(|volume| volume.sealing().is_none()))
 }
 
 pub(super) fn read(file: &Path) -> anyhow::Result<(ClusterId, MasterKey)> {

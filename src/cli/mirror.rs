@@ -1,6 +1,7 @@
 //! `okapifs mirror`: keeps a plain copy of a directory in another filesystem.
 
 use std::path::{Path, PathBuf};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
@@ -10,19 +11,22 @@ use okapifs_config::node_dir::NodeDir;
 use okapifs_config::{MirrorEntry, MirrorsFile};
 use okapifs_node::mirrors::reschedule;
 use okapifs_runtime::clock::{Clock, SystemClock};
+use okapifs_text::duration::DAY_S;
 use okapifs_text::path::quoted;
+use okapifs_text::time_of_day::TimeOfDay;
 use okapifs_text::{duration, print, when};
-use okapifs_tools::mirror::{self, Job};
+use okapifs_tools::mirror::{self, Job, Report, Restore};
 
 /// Keep a plain copy of a directory on another disk, share or cluster.
 ///
 /// Each run copies a snapshot, and reads only what changed since the last run. It can be
 /// interrupted at any time. Files that it replaces or removes stay in
-/// DESTINATION/.okapifs-mirror/replaced for seven days, as space allows. To restore, copy the files
-/// back. Only root can run this command.
+/// DESTINATION/.okapifs-mirror/replaced for seven days, as space allows. --restore brings
+/// the files and volumes back. Only root can run this command.
 #[derive(clap::Args, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are the command's flags")]
 #[command(
-    override_usage = "okapifs mirror [OPTIONS] <SOURCE> <DESTINATION>\n       okapifs mirror --forget <ID>"
+    override_usage = "okapifs mirror [OPTIONS] <SOURCE> <DESTINATION>\n       okapifs mirror --restore <MIRROR> <DIRECTORY>\n       okapifs mirror --forget <ID>"
 )]
 pub(super) struct Arguments {
     /// A directory on a mount. The volumes below it are included.
@@ -37,6 +41,20 @@ pub(super) struct Arguments {
     /// ends that. On a machine without an agent, the command itself keeps running.
     #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
     every: Option<u64>,
+
+    /// Like --every, at this time of day in the machine's time zone: 02:00. A missed run is made
+    /// up. The runs are daily, unless --every gives more days.
+    #[arg(long, value_name = "TIME")]
+    at: Option<TimeOfDay>,
+
+    /// Leave out this path in SOURCE, with everything below it. Repeat the option for more paths.
+    /// Later runs keep the list, until one gives another.
+    #[arg(long, value_name = "PATH")]
+    exclude: Vec<PathBuf>,
+
+    /// Empty the list of --exclude.
+    #[arg(long, conflicts_with = "exclude")]
+    exclude_nothing: bool,
 
     /// Compare the content of every file, and repair those that differ.
     #[arg(long)]
@@ -55,12 +73,25 @@ pub(super) struct Arguments {
     #[arg(long)]
     new_source: bool,
 
+    /// Restore the mirror in the first directory into the second, which is a new or empty one on a
+    /// mount, with its volumes and quotas. If that is interrupted, repeat the command.
+    #[arg(long, conflicts_with_all = [
+        "every", "at", "exclude_nothing", "verify", "in_place", "new_destination", "new_source",
+    ])]
+    restore: bool,
+
+    /// Print a line of JSON for each run (described in docs/reference/mirrors.md).
+    #[arg(long)]
+    json: bool,
+
     /// Stop tracking the mirror with this ID from `okapifs status`. Its files stay.
-    #[arg(long, value_name = "ID", value_parser = id, conflicts_with_all = ["source", "every", "verify"])]
+    #[arg(long, value_name = "ID", value_parser = id, conflicts_with_all = [
+        "source", "every", "at", "exclude", "exclude_nothing", "verify", "restore", "json",
+    ])]
     forget: Option<u32>,
 
     /// The interval at which the agent starts this command, in seconds.
-    #[arg(long, hide = true, conflicts_with = "every")]
+    #[arg(long, hide = true, conflicts_with_all = ["every", "at"])]
     scheduled: Option<u64>,
 }
 
@@ -73,24 +104,50 @@ pub(super) fn run(arguments: &Arguments, chosen: Option<&str>) -> anyhow::Result
     let (Some(source), Some(destination)) = (&arguments.source, &arguments.destination) else {
         return forget(arguments.forget.expect("clap requires paths or an ID"), chosen);
     };
+    let Arguments { at, json, ref exclude, .. } = *arguments;
+    if arguments.restore {
+        let (mirror, directory) = (absolute(source)?, absolute(destination)?);
+        return restore(&Restore { mirror, directory, cluster: chosen, exclude }, json);
+    }
     refuse_remote(destination)?;
+    let every = arguments.every.or(at.map(|_| DAY_S));
     let job = Job {
         source: absolute(source)?,
         destination: absolute(destination)?,
         cluster: chosen,
-        every_s: arguments.every.or(arguments.scheduled),
+        every_s: every.or(arguments.scheduled),
         is_scheduled: arguments.scheduled.is_some(),
+        exclude: (arguments.exclude_nothing || !exclude.is_empty()).then_some(exclude),
+        scheduled_exclude: None,
         verify: arguments.verify,
         in_place: arguments.in_place,
         new_source: arguments.new_source,
         new_destination: arguments.new_destination,
-        accepted: &|_| Ok(()),
+        accepted: &|_, _| Ok(()),
     };
-    match arguments.every {
-        None => once(&job),
-        Some(0) => unschedule(&job),
-        Some(every_s) => schedule(job, every_s),
+    if every == Some(0) {
+        ensure!(
+            at.is_none() && job.exclude.is_none() && !json,
+            "`--every off` makes no run: omit --at, --exclude and --json"
+        );
+        return unschedule(&job);
     }
+    // The run itself reports a missing cluster.
+    let node = job.any_cluster().ok().and_then(|cluster| node_of(&cluster));
+    let entry =
+        node.as_ref().and_then(|it| MirrorsFile::entry(it.root(), |at| at == job.destination));
+    let job = Job { scheduled_exclude: entry.as_ref().map(|it| it.exclude.as_slice()), ..job };
+    match every {
+        None => once_beside_schedule(job, node.as_ref(), json),
+        Some(every_s) => schedule(job, node.as_ref(), (every_s, at), json),
+    }
+}
+
+fn restore(restore: &Restore<'_>, json: bool) -> anyhow::Result<()> {
+    let status = print::Status::default();
+    let report = restore.run(&|line| status.show(line))?;
+    drop(status);
+    print_result(report, &restore.directory, "is restored", json)
 }
 
 /// Refuses the `host:path` of rsync and rclone, which would name a new local directory.
@@ -106,30 +163,55 @@ fn refuse_remote(destination: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Makes one run. A schedule takes over its new exclusions, and would otherwise undo them.
+fn once_beside_schedule(job: Job<'_>, node: Option<&NodeDir>, json: bool) -> anyhow::Result<()> {
+    let (destination, is_changed) = (job.destination.clone(), job.exclude.is_some());
+    let accepted = |recorded: &Path, exclude| {
+        let is_meant = |path: &Path| path == recorded || path == destination;
+        if let Some(node) = node.filter(|_| is_changed)
+            && let Some(entry) = MirrorsFile::entry(node.root(), is_meant)
+        {
+            reschedule(node, is_meant, Some(&MirrorEntry { exclude, ..entry }))?;
+        }
+        Ok(())
+    };
+    once(&Job { accepted: &accepted, ..job }, json)
+}
+
 /// Makes the first run, and has the agent or else this command repeat it.
-fn schedule(job: Job<'_>, every_s: u64) -> anyhow::Result<()> {
+fn schedule(
+    job: Job<'_>,
+    node: Option<&NodeDir>,
+    (every_s, at): (u64, Option<TimeOfDay>),
+    json: bool,
+) -> anyhow::Result<()> {
     let (source, destination) = (job.source.clone(), job.destination.clone());
-    let entry = MirrorEntry { source, destination, every_s, in_place: job.in_place };
-    let node = node_of(&job.any_cluster()?);
-    if let Some(node) = &node {
+    let exclude = job.exclude.unwrap_or_default().to_vec();
+    let entry = MirrorEntry { source, destination, every_s, at, exclude, in_place: job.in_place };
+    ensure!(
+        at.is_none() || every_s.is_multiple_of(DAY_S),
+        "--at needs a period of whole days: omit --every, or give one such as 7d"
+    );
+    if let Some(node) = node {
         MirrorsFile::load_or_empty(node.root())?.add(&entry)?;
     }
-    let accepted = |recorded: &Path| {
+    let accepted = |recorded: &Path, exclude| {
         let is_replaced = |path: &Path| path == recorded || path == entry.destination;
-        let by = match &node {
+        let entry = MirrorEntry { exclude, ..entry.clone() };
+        let by = match node {
             Some(node) => reschedule(node, is_replaced, Some(&entry)).map(|_| "the agent")?,
             None => "this machine has no agent, so this command",
         };
-        print::note(format_args!("{by} repeats this every {}", duration::exact(every_s)));
+        let time = at.map(|at| format!(", at {at}")).unwrap_or_default();
+        print::note(format_args!("{by} repeats this every {}{time}", duration::exact(every_s)));
         Ok(())
     };
-    let (job, began) = (Job { accepted: &accepted, ..job }, Instant::now());
-    once(&job)?;
+    let (job, began) = (Job { accepted: &accepted, ..job }, (Instant::now(), now()));
+    once(&job, json)?;
     if node.is_none() {
         let (verify, new_source, new_destination, is_scheduled) = (false, false, false, true);
-        let job =
-            Job { verify, new_source, new_destination, is_scheduled, accepted: &|_| Ok(()), ..job };
-        repeat(&job, began, Duration::from_secs(every_s));
+        let job = Job { verify, new_source, new_destination, is_scheduled, ..job };
+        repeat(&Job { accepted: &|_, _| Ok(()), ..job }, &entry, began, json);
     }
     Ok(())
 }
@@ -159,25 +241,45 @@ fn remove_entry(cluster: &Cluster, destination: &str) -> anyhow::Result<bool> {
 }
 
 /// Makes one run, and prints its result.
-fn once(job: &Job<'_>) -> anyhow::Result<()> {
+fn once(job: &Job<'_>, json: bool) -> anyhow::Result<()> {
     let status = print::Status::default();
     let report = mirror::run(job, &|line| status.show(line))?;
     drop(status);
-    let now = when::printed(SystemClock::new().now().seconds);
     let result = if report.lacks_writes { "has all saved data" } else { "is up to date" };
-    print::line(format_args!("{now}  {} {result}; {report}", quoted(&job.destination)));
+    print_result(report, &job.destination, result, json)
+}
+
+fn print_result(report: Report, place: &Path, result: &str, json: bool) -> anyhow::Result<()> {
+    if json {
+        print::line(report.json(place, now()));
+    } else if report.error.is_none() {
+        print::line(format_args!("{}  {} {result}; {report}", when::printed(now()), quoted(place)));
+    }
+    report.error.map_or(Ok(()), Err)?;
     ensure!(!report.lacks_writes, "the copy may lack unsaved writes: the lines above say whose");
     Ok(())
 }
 
-fn repeat(job: &Job<'_>, mut began: Instant, period: Duration) -> ! {
+/// `began` is the start of the last run, by both clocks.
+fn repeat(job: &Job<'_>, entry: &MirrorEntry, mut began: (Instant, i64), json: bool) -> ! {
     loop {
-        std::thread::sleep(period.saturating_sub(began.elapsed()));
-        began = Instant::now();
-        if let Err(error) = once(job) {
+        match entry.at {
+            None => sleep(Duration::from_secs(entry.every_s).saturating_sub(began.0.elapsed())),
+            Some(at) => {
+                while !at.is_due(began.1, now(), entry.every_s) {
+                    sleep(Duration::from_secs(1));
+                }
+            }
+        }
+        began = (Instant::now(), now());
+        if let Err(error) = once(job, json) {
             print::error(&error);
         }
     }
+}
+
+fn now() -> i64 {
+    SystemClock::new().now().seconds
 }
 
 fn forget(id: u32, chosen: Option<&str>) -> anyhow::Result<()> {

@@ -14,7 +14,9 @@ use super::files::ConfigFile;
 use super::overrides::Key;
 use super::values;
 use okapifs_runtime::system::files::SECRET;
+use okapifs_text::duration::DAY_S;
 use okapifs_text::file;
+use okapifs_text::time_of_day::TimeOfDay;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -32,6 +34,12 @@ pub struct MirrorEntry {
     /// The time between two runs.
     #[serde(deserialize_with = "period")]
     pub every_s: u64,
+    /// The time of day of the runs, if the period is a whole number of days.
+    #[serde(default, with = "time_of_day", skip_serializing_if = "Option::is_none")]
+    pub at: Option<TimeOfDay>,
+    /// The subtrees that are left out, relative to the source.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exclude: Vec<PathBuf>,
     #[serde(default)]
     pub in_place: bool,
 }
@@ -59,6 +67,12 @@ impl MirrorsFile {
         let is_intact =
             |table: &toml::Table| !table.to_string().contains(char::REPLACEMENT_CHARACTER);
         Self { mirror: tables.filter(is_intact).collect() }
+    }
+
+    /// Returns the entry with one of these destinations, even if others have mistakes.
+    pub fn entry(node: &Path, is_meant: impl Fn(&Path) -> bool) -> Option<MirrorEntry> {
+        let file = Self::load_or_empty(node).unwrap_or_else(|_| Self::salvage(node));
+        file.validate().0.into_iter().find(|entry| is_meant(&entry.destination))
     }
 
     /// Returns the entries that can run, and a sentence for each mistake. The sentences name no
@@ -106,6 +120,10 @@ impl MirrorEntry {
             self.source.is_absolute() && self.destination.is_absolute(),
             "`source` and `destination` must be absolute paths of mounted directories"
         );
+        ensure!(
+            self.at.is_none() || self.every_s.is_multiple_of(DAY_S),
+            "a time of day needs a period of whole days: set one such as \"1d\", or omit the time"
+        );
         Table::try_from(self).context("a schedule needs paths in UTF-8, and a realistic period")
     }
 }
@@ -117,6 +135,27 @@ fn period<'de, D: Deserializer<'de>>(file: D) -> Result<u64, D::Error> {
     let seconds = values::seconds(value).map_err(|error| D::Error::custom(error.message()))?;
     let advice = "`every_s` must be a period such as \"1h\"";
     seconds.filter(|seconds| *seconds > 0 || is_number).ok_or_else(|| D::Error::custom(advice))
+}
+
+mod time_of_day {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::TimeOfDay;
+
+    #[expect(clippy::ref_option, clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
+    pub(super) fn serialize<S: Serializer>(
+        at: &Option<TimeOfDay>,
+        file: S,
+    ) -> Result<S::Ok, S::Error> {
+        at.map(|at| at.to_string()).serialize(file)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        file: D,
+    ) -> Result<Option<TimeOfDay>, D::Error> {
+        String::deserialize(file)?.parse().map(Some).map_err(D::Error::custom)
+    }
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use super::units;
 use okapifs_config::node_dir::NodeDir;
 use okapifs_config::{ConfigFile, MirrorEntry, MirrorsFile, find};
 use okapifs_protocol::wire::mirrors::RETRY_DELAY_S;
+use okapifs_runtime::clock::{Clock, SystemClock};
 use okapifs_runtime::system::files::SECRET;
 use okapifs_text::path::quoted;
 use okapifs_tools::admin::Admin;
@@ -63,8 +64,13 @@ struct Runs {
     has_run: bool,
     /// When the last run began, or when the agent first saw the mirror.
     since: Instant,
-    /// If set, the next run is due after this time even if its period is longer.
+    /// If set, the next run is due after this time even if its schedule says otherwise.
     hurry: Option<Duration>,
+    /// Like `since`, by the wall clock. After the agent has started, it is unknown until the
+    /// monitors have told the time of the last complete copy.
+    last: Option<i64>,
+    /// When the mounts should be there.
+    ready: Instant,
     running: Option<Child>,
 }
 
@@ -133,10 +139,16 @@ fn follow(all: &mut HashMap<PathBuf, Runs>, entries: Vec<MirrorEntry>, hurry: Op
             must_ask: true,
             has_run: false,
             since: Instant::now(),
-            hurry,
+            // A mirror with a time of day must not run at every boot.
+            hurry: hurry.filter(|_| entry.at.is_none()),
+            last: hurry.is_none().then(now),
+            ready: Instant::now() + hurry.unwrap_or_default(),
             running: None,
         });
         if runs.entry != entry {
+            if runs.entry.at != entry.at {
+                runs.last = Some(now());
+            }
             (runs.entry, runs.must_ask, runs.has_run) = (entry, true, false);
         }
     }
@@ -151,15 +163,14 @@ impl Runs {
         let MirrorEntry { source, destination, .. } = &self.entry;
         let asked = async {
             let admin = Admin::connect(&find::configured(&node.client())?).await?;
-            mirror::is_recorded(
-                &admin,
-                &PathBuf::from_iter(source),
-                &PathBuf::from_iter(destination),
-            )
-            .await
+            mirror::recorded(&admin, &PathBuf::from_iter(source), &PathBuf::from_iter(destination))
+                .await
         };
         match asked.await {
-            Ok(is_recorded) => (self.is_recorded, self.must_ask) = (is_recorded, false),
+            Ok(record) => {
+                (self.is_recorded, self.must_ask) = (record.is_some(), false);
+                self.last.get_or_insert(record.and_then(|it| it.copied).unwrap_or(0));
+            }
             Err(error) => log::debug!("a mirror's record is unknown: {error:#}"),
         }
         // An entry that was edited by hand is tried at once, so that a mistake shows.
@@ -175,10 +186,9 @@ impl Runs {
             self.hurry = (!ended.is_ok_and(|status| status.success())).then_some(RETRY_DELAY);
             (self.running, self.has_run, self.must_ask) = (None, true, true);
         }
-        let entry = &self.entry;
-        let period = Duration::from_secs(entry.every_s);
-        if self.since.elapsed() >= self.hurry.unwrap_or(period).min(period) {
-            (self.since, self.hurry) = (Instant::now(), Some(RETRY_DELAY));
+        if self.is_due() {
+            let entry = &self.entry;
+            (self.since, self.last, self.hurry) = (Instant::now(), Some(now()), Some(RETRY_DELAY));
             match start(node, entry) {
                 Ok(child) => self.running = Some(child),
                 Err(error) => {
@@ -188,8 +198,25 @@ impl Runs {
             }
         }
     }
+
+    fn is_due(&self) -> bool {
+        let (MirrorEntry { every_s, at, .. }, waited) = (&self.entry, self.since.elapsed());
+        self.hurry.is_some_and(|hurry| waited >= hurry)
+            || match at {
+                None => waited >= Duration::from_secs(*every_s),
+                Some(at) => {
+                    Instant::now() >= self.ready
+                        && self.last.is_some_and(|last| at.is_due(last, now(), *every_s))
+                }
+            }
+    }
 }
 
+fn now() -> i64 {
+    SystemClock::new().now().seconds
+}
+
+/// The run reads its exclusions from the schedule, as a run by hand does.
 fn start(node: &NodeDir, entry: &MirrorEntry) -> anyhow::Result<Child> {
     let log =
         File::options().create(true).append(true).mode(SECRET).open(node.log_file("mirror"))?;

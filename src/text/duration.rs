@@ -5,7 +5,7 @@ use jiff::{Span, SpanRelativeTo, Unit};
 use super::words;
 use okapifs_protocol::wire::admin::counted;
 
-const DAY_S: u64 = 24 * 60 * 60;
+pub const DAY_S: u64 = 24 * 60 * 60;
 
 /// Reads a duration that has units.
 pub(crate) fn span(text: &str) -> Option<Span> {

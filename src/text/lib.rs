@@ -7,6 +7,7 @@ pub mod file;
 pub mod path;
 pub mod print;
 pub mod size;
+pub mod time_of_day;
 pub mod volume;
 pub mod when;
 pub mod words;

@@ -189,7 +189,7 @@ fn position(names: &str, word: &str) -> Option<i8> {
     i8::try_from(index).ok()
 }
 
-fn time_of_day(word: &str) -> Option<Time> {
+pub(crate) fn time_of_day(word: &str) -> Option<Time> {
     let forms = ["%H:%M", "%H:%M:%S%.f", "%I%p", "%I:%M%p", "%I:%M:%S%p"];
     match word {
         "noon" => Time::new(12, 0, 0, 0).ok(),

@@ -41,6 +41,8 @@ const COMMANDS: &[(Growth, &str)] = &[
     (Constant, "key load master.key"),
     (Constant, "volume create mnt/volume"),
     (Constant, "volume set mnt/volume --quota 1G"),
+    (Linear, "quota set mnt/volume --each-user 1G"),
+    (Constant, "quota mnt"),
     (Constant, "volume list"),
     (Constant, "volume delete mnt/volume --yes"),
     (Constant, "snapshot create new mnt"),

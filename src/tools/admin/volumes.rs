@@ -9,6 +9,7 @@ use okapifs_protocol::types::limits::BLOCK;
 use okapifs_protocol::types::{PlacementMap, Sealing, ServerDuty, ServerId, VolumeId, Width};
 use okapifs_protocol::wire::admin::{VolumeOutlook, VolumeStatus, counted, listed};
 use okapifs_protocol::wire::claims;
+use okapifs_protocol::wire::events::EventKind;
 use okapifs_protocol::wire::retention::{Protection, Weakening, time_left};
 use okapifs_text::{print, when};
 
@@ -66,6 +67,12 @@ pub(super) async fn too_wide_without(
     }
     Ok((!remedies.is_empty())
         .then(|| format!("add a machine (okapifs join), or run {}", listed(&remedies))))
+}
+
+/// Returns true if no administrator is known to have had the master key.
+pub async fn is_key_new(admin: &Admin) -> anyhow::Result<bool> {
+    Ok(admin.events(0).await?.iter().all(|event| event.kind != EventKind::KeyGiven)
+        && Volume::all(admin).await?.iter().all(|volume| volume.sealing().is_none()))
 }
 
 impl Volume {

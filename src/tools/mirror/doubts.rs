@@ -1,6 +1,6 @@
 //! The paths at which a destination may differ from its base, and how closely each must be checked.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
@@ -126,6 +126,14 @@ pub(super) fn while_moving(afterwards: &Doubts, renames: &[Rename]) -> Doubts {
         doubts.add_tree(path, Check::Content);
     }
     doubts
+}
+
+/// Returns where some renames take a path.
+pub(super) fn follow(renames: &HashMap<&Path, &Path>, path: &Path) -> PathBuf {
+    let taken = |above: &Path| {
+        Some(renames.get(above)?.iter().chain(path.strip_prefix(above).ok()?).collect())
+    };
+    path.ancestors().find_map(taken).unwrap_or_else(|| path.to_owned())
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use okapifs_text::path::quoted;
 use okapifs_text::print;
 
 /// Files from this size on are read one at a time, because a hard disk is slow with many streams.
-const LARGE_BYTES: u64 = 16 << 20;
+pub(super) const LARGE_BYTES: u64 = 16 << 20;
 
 /// An original with its attributes.
 type Wanted<'a> = (Original<'a>, &'a Metadata);

@@ -18,13 +18,18 @@ pub struct Job<'a> {
     pub every_s: Option<u64>,
     /// Whether a schedule has started the run. It then never creates a destination.
     pub is_scheduled: bool,
+    /// The paths of `--exclude`, if the command names a list.
+    pub exclude: Option<&'a [PathBuf]>,
+    /// The list that this machine's schedule has for the destination, if there is one.
+    pub scheduled_exclude: Option<&'a [PathBuf]>,
     pub verify: bool,
     pub in_place: bool,
     pub new_source: bool,
     pub new_destination: bool,
     /// Is called once the source and the destination have passed all checks. It gets the path under
-    /// which the mirror was recorded, which may be another path to the same directory.
-    pub accepted: &'a (dyn Fn(&Path) -> anyhow::Result<()> + Sync),
+    /// which the mirror was recorded, which may be another path to the same directory, and the run's
+    /// exclusions.
+    pub accepted: &'a (dyn Fn(&Path, Vec<PathBuf>) -> anyhow::Result<()> + Sync),
 }
 
 impl Job<'_> {

@@ -5,14 +5,14 @@
 //! made durable first, because the repair removes the evidence.
 
 use std::collections::HashSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::destination::{Destination, HOME, Resident};
 use super::doubts::{Check, Doubts};
-use crate::survey::diff::{Change, What};
+use crate::survey::diff::{Change, Diff, What};
 use okapifs_protocol::types::FileKind;
 use okapifs_protocol::wire::survey::Difference;
 use okapifs_runtime::system::beneath::PathError;
@@ -31,17 +31,28 @@ pub(super) struct Ledger<'a> {
     created: HashSet<&'a Path>,
     /// The new paths at which no run has put anything.
     vacant: HashSet<&'a Path>,
+    /// The trees whose files leave the copy without being listed.
+    unlisted: HashSet<&'a Path>,
     strays: AtomicU64,
 }
 
 impl<'a> Ledger<'a> {
     pub(super) fn new(destination: &'a Destination<'a>, doubts: Doubts) -> Self {
-        let (expected, created, vacant, strays) = Default::default();
-        Self { destination, doubts: RwLock::new(doubts), expected, created, vacant, strays }
+        let (expected, created, vacant, unlisted, strays) = Default::default();
+        Self {
+            destination,
+            doubts: RwLock::new(doubts),
+            expected,
+            created,
+            vacant,
+            unlisted,
+            strays,
+        }
     }
 
     /// Learns what the destination should have from the changes since its base.
-    pub(super) fn expect(&mut self, changes: &'a [Change], earlier: &Doubts) {
+    pub(super) fn expect(&mut self, Diff { changes, unlisted, .. }: &'a Diff, earlier: &Doubts) {
+        self.unlisted = unlisted.iter().map(PathBuf::as_path).collect();
         let firsts = changes.chunk_by(|one, next| one.path == next.path).map(|same| &same[0]);
         let new = firsts.filter(|it| matches!(it.what, What::Created | What::Renamed { .. }));
         let is_untouched = |path: &&Path| !earlier.has(path) && earlier.below(path).is_none();
@@ -126,6 +137,9 @@ impl<'a> Ledger<'a> {
     pub(super) fn name_removed(&self, path: &Path) -> Result<(), PathError> {
         let mut left = vec![path.to_owned()];
         while let Some(path) = left.pop() {
+            if self.unlisted.contains(&*path) {
+                continue;
+            }
             if !self.doubts().has(&path) {
                 self.name_stray(&path);
             } else if self.destination.exact(&path)?.is_some_and(|found| found.is_dir()) {

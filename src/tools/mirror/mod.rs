@@ -16,7 +16,8 @@
 //!
 //! Nothing is overwritten or deleted: the old file is set aside for a week. [`destination`] hides
 //! the differences between filesystems, and [`ledger`] notices changes that other programs made
-//! there.
+//! there. [`exclusions`] count as absent from the snapshot. The [`layout`] records the volumes for
+//! a [`restore`].
 //!
 //! If a mount could not save its writes, the snapshot may show a file as empty of which the mirror
 //! has the only good copy. Such a run patches nothing in place and does not count as complete, so
@@ -24,8 +25,10 @@
 
 mod destination;
 mod doubts;
+mod exclusions;
 mod files;
 mod job;
+mod layout;
 mod ledger;
 mod moves;
 mod notes;
@@ -34,13 +37,16 @@ mod reconcile;
 mod record;
 mod refusals;
 mod report;
+mod restore;
 mod source;
 mod state;
 mod trouble;
 
 pub use job::Job;
-pub use record::{forget, is_recorded, unschedule};
-pub(crate) use report::{Progress, Report};
+pub use record::{forget, recorded, unschedule};
+pub(crate) use report::Progress;
+pub use report::Report;
+pub use restore::Restore;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -50,9 +56,12 @@ use rustix::io::Errno;
 
 use self::destination::{Destination, HOME, InUse, Neighbours};
 use self::doubts::{Check, Doubts, Rename};
+use self::exclusions::Exclusions;
+use self::layout::Layout;
 use self::ledger::Ledger;
 use self::reconcile::Reconciler;
 use self::record::Record;
+use self::refusals::is_reachable;
 use self::source::Source;
 use self::state::{Origin, State};
 use self::trouble::Trouble;
@@ -68,7 +77,7 @@ use okapifs_text::print;
 /// Brings a mirror up to date, and tells the monitors how that went.
 pub fn run(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     let done = attempt(job, progress).map_err(explain_timeout);
-    if let Err(error) = &done
+    if let Some(error) = done.as_ref().map_or_else(Some, |report| report.error.as_ref())
         && !error.is::<InUse>()
         && let Err(unrecorded) = record::failure(job, Trouble::of(error))
     {
@@ -91,13 +100,16 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     // This comes first, so that an interrupted run leaves nothing out of place if the source is
     // lost.
     let existing = Destination::open(&job.destination, &neighbours)?;
-    let earlier = existing.as_ref().map(|it| resume(job, it)).transpose()?.flatten();
+    let earlier = existing.as_ref().map(moves::resume).transpose();
+    let earlier = earlier.with_context(|| job.unplugged())?.flatten();
 
     let tree = Dir::open(&job.source).map_err(Into::into).and_then(|dir| Tree::new(&dir));
     let tree = tree.map_err(|error| Trouble::Source.with(format!("{error:#}")))?;
     let cluster = find::cluster_of(&job.source, job.cluster)?;
     let record = Record::new(&cluster, job, earlier.as_ref())?;
     refusals::check_places(job, &tree)?;
+    let previous = earlier.as_ref().map(|state| state.excluded.clone()).unwrap_or_default();
+    let excluded = Exclusions::of_run(job, &tree.dir, &previous)?;
     let destination = match existing {
         Some(destination) if earlier.is_some() => destination,
         existing => begin(job, existing, &record, &neighbours)?,
@@ -114,7 +126,8 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     if let Some(state) = earlier.as_ref().filter(|_| !has_base) {
         refusals::check_new_source(job, state.origin, origin)?;
     }
-    let source = Source::open(&tree, target, &volumes, &name)?;
+    let source = Source::open(&tree, target, &volumes, &name, excluded)?;
+    let layout = Layout::of(&cluster, &tree, &source, &volumes).map_err(|it| source.explain(it))?;
     let mut state = match earlier {
         Some(state) => record.register_next(state, &name, |state| destination.save(state))?,
         None => State::new(origin, snapshot.time.seconds),
@@ -123,7 +136,7 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     let mut diff = Diff::default();
     if has_base {
         let found = |count: usize| progress(&format_args!("found {count} changes"));
-        diff = source.since(View::named(&tree, &volumes, &state.base)?, &found)?;
+        diff = source.since((View::named(&tree, &volumes, &state.base)?, &previous), &found)?;
         note_lost_bases(&diff, &source);
     }
     if destination.names(Path::new(""))?.is_empty() {
@@ -133,12 +146,13 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
         state.doubts.add_tree(Path::new(""), Check::Content);
     }
     keep_private(job, &destination)?;
-    notes::print(job, &destination, &volumes, lacks_writes)?;
+    notes::print(job, &destination, (&layout, &source.excluded), lacks_writes)?;
     let (ledger, renames) = plan(job, &destination, &diff, &mut state);
-    (state.origin, state.base) = (origin, name);
+    (state.origin, state.base, state.excluded) = (origin, name, source.excluded.clone());
     destination.save(&state)?;
+    destination.save_layout(&layout.while_changing(&destination.layout()?, &renames))?;
     record.update(&state, &[&state.base])?;
-    (job.accepted)(&record.path)?;
+    (job.accepted)(&record.path, source.excluded.0.iter().cloned().collect())?;
 
     let renamed = moves::perform(&ledger, &source, &renames).with_context(|| job.unplugged())?;
     let (mut report, failed): (Report, Doubts) =
@@ -147,12 +161,18 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     report.shortcomings().iter().for_each(print::note);
     destination.sync().with_context(|| job.unplugged())?;
     (state.doubts, state.moves) = (failed, Vec::new());
+    if report.failed == 0 {
+        destination.save_layout(&layout)?;
+    }
     if report.failed == 0 && !lacks_writes {
         destination.mark_complete().with_context(|| job.unplugged())?;
         state.copied = Some(snapshot.time.seconds);
     }
     destination.save(&state)?;
-    ensure!(report.failed == 0, source.explain(report.failure().into()));
+    if report.failed > 0 {
+        report.error = Some(source.explain(report.failure().into()));
+        return Ok(report);
+    }
     record.finish(&state, lacks_writes.then_some(Trouble::Unsaved))?;
     if !lacks_writes {
         destination.expire()?;
@@ -162,10 +182,6 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
 
 /// Closes the mirror's top directory if only the directories above the source keep other users out.
 fn keep_private(job: &Job<'_>, destination: &Destination<'_>) -> anyhow::Result<()> {
-    let is_open = |dir: &Path| dir.metadata().is_ok_and(|found| found.mode() & 0o001 != 0);
-    let is_reachable = |path: &Path| {
-        Ok::<_, std::io::Error>(path.canonicalize()?.ancestors().skip(1).all(is_open))
-    };
     let mode = job.source.metadata()?.mode() & 0o7777;
     if mode & 0o011 != 0 && !is_reachable(&job.source)? && is_reachable(&job.destination)? {
         destination.keep_top_private(mode)?;
@@ -175,14 +191,6 @@ fn keep_private(job: &Job<'_>, destination: &Destination<'_>) -> anyhow::Result<
         ));
     }
     Ok(())
-}
-
-/// Loads the state, and finishes the renames of an interrupted run.
-fn resume(job: &Job<'_>, destination: &Destination<'_>) -> anyhow::Result<Option<State>> {
-    let Some(state) = destination.load()? else { return Ok(None) };
-    let ledger = Ledger::new(destination, state.doubts);
-    moves::finish(&ledger, &state.moves).with_context(|| job.unplugged())?;
-    Ok(Some(State { doubts: ledger.into_doubts(), ..state }))
 }
 
 /// Accepts a destination that has no state.
@@ -216,7 +224,7 @@ fn plan<'a>(
     let (work, renames) = doubts::plan(&state.doubts, diff);
     let earlier = std::mem::replace(&mut state.doubts, doubts::while_moving(&work, &renames));
     let mut ledger = Ledger::new(destination, work);
-    ledger.expect(&diff.changes, &earlier);
+    ledger.expect(diff, &earlier);
     if job.verify {
         state.doubts.add_tree(Path::new(""), Check::Times);
         ledger.add_tree(Path::new(""), Check::Content);

@@ -10,9 +10,10 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use super::destination::{Destination, HOME};
-use super::doubts::{Check, Rename};
+use super::doubts::{Check, Rename, follow};
 use super::ledger::Ledger;
 use super::source::Source;
+use super::state::State;
 use okapifs_runtime::system::beneath::{PathError, if_there};
 
 /// The renames of a run, in both directions.
@@ -112,17 +113,17 @@ impl<'a> Paths<'a> {
     }
 }
 
-/// Returns where some renames take a path.
-fn follow(renames: &HashMap<&Path, &Path>, path: &Path) -> PathBuf {
-    let taken = |above: &Path| {
-        Some(renames.get(above)?.iter().chain(path.strip_prefix(above).ok()?).collect())
-    };
-    path.ancestors().find_map(taken).unwrap_or_else(|| path.to_owned())
+/// Loads the state, and finishes the renames of an interrupted run.
+pub(super) fn resume(destination: &Destination<'_>) -> Result<Option<State>, PathError> {
+    let Some(state) = destination.load()? else { return Ok(None) };
+    let ledger = Ledger::new(destination, state.doubts);
+    finish(&ledger, &state.moves)?;
+    Ok(Some(State { doubts: ledger.into_doubts(), ..state }))
 }
 
 /// Empties the holding directory. Returns the numbers of the entries that could not be put in their
 /// places, and were set aside instead.
-pub(super) fn finish(ledger: &Ledger<'_>, targets: &[PathBuf]) -> Result<Vec<usize>, PathError> {
+fn finish(ledger: &Ledger<'_>, targets: &[PathBuf]) -> Result<Vec<usize>, PathError> {
     let destination = ledger.destination;
     let number = |slot: &OsString| slot.to_str()?.parse().ok().filter(|it| *it < targets.len());
     let slots = destination.held()?.into_iter();

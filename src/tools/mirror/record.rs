@@ -144,11 +144,15 @@ pub(super) fn failure(job: &Job<'_>, trouble: Trouble) -> anyhow::Result<()> {
     })
 }
 
-/// Returns true if this machine has recorded a mirror with these paths. Touches neither path.
-pub async fn is_recorded(admin: &Admin, source: &Path, destination: &Path) -> anyhow::Result<bool> {
+/// Returns this machine's record of a mirror with these paths. Touches neither path.
+pub async fn recorded(
+    admin: &Admin,
+    source: &Path,
+    destination: &Path,
+) -> anyhow::Result<Option<Mirror>> {
     let mut own = own(admin).await?;
     own.retain(|mirror| is_of(mirror, source));
-    Ok(find(&own, destination, None).is_some())
+    Ok(find(&own, destination, None).cloned())
 }
 
 /// Returns the destinations of this machine's other mirrors, if the monitors answer.

@@ -42,7 +42,7 @@ pub(super) fn check_places(job: &Job<'_>, tree: &Tree) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn contains(outer: &Dir, inner: &Dir) -> anyhow::Result<bool> {
+pub(super) fn contains(outer: &Dir, inner: &Dir) -> anyhow::Result<bool> {
     let cluster = |dir: &Dir| dir.attribute("", "user.okapifs.cluster");
     if cluster(outer)?.is_none() || cluster(outer)? != cluster(inner)? {
         return Ok(inner
@@ -54,6 +54,15 @@ fn contains(outer: &Dir, inner: &Dir) -> anyhow::Result<bool> {
     let (volume, dir) =
         (VolumeId(number("user.okapifs.volume")?), Ino(number("user.okapifs.ino")?));
     Ok(Tree::new(outer)?.live()?.directory(volume, dir)?.is_some())
+}
+
+/// Returns true if all users may enter the directories above a path, which need not exist itself.
+pub(super) fn is_reachable(path: &Path) -> std::io::Result<bool> {
+    let is_open = |dir: &Path| dir.metadata().is_ok_and(|found| found.mode() & 0o001 != 0);
+    Ok(match path.parent().filter(|_| !path.exists()) {
+        Some(parent) => parent.canonicalize()?.ancestors().all(is_open),
+        None => path.canonicalize()?.ancestors().skip(1).all(is_open),
+    })
 }
 
 /// Checks a destination that has no state. It may have a state directory, and the monitors may know

@@ -6,12 +6,14 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use parking_lot::Mutex;
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::destination::HOME;
 use super::trouble::{Trouble, Troubled};
 use okapifs_protocol::wire::admin::counted;
 use okapifs_runtime::system::beneath::PathError;
-use okapifs_text::path::quoted;
+use okapifs_text::path::{self, quoted};
 use okapifs_text::print;
 
 /// This many failures are printed. A full disk can cause millions.
@@ -21,7 +23,8 @@ const LOSSES_SHOWN: usize = 10;
 const HOW_TO_LIST_ALL: &str = "a run with --verify and OKAPIFS_LOG=debug lists all";
 
 /// Something that the destination has not kept of a file.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum Loss {
     Owner,
     Mode,
@@ -66,9 +69,32 @@ pub struct Report {
     pub(super) has_skipped_home: bool,
     /// Whether the snapshot was taken without the unsaved writes of a mount.
     pub lacks_writes: bool,
+    /// The number of volumes, if this was a restore.
+    pub(super) volumes: Option<u64>,
+    /// Why the copy is incomplete, although the run has visited all paths.
+    pub error: Option<anyhow::Error>,
 }
 
 impl Report {
+    /// Returns the JSON form that docs/reference/mirrors.md describes.
+    pub fn json(&self, destination: &Path, now: i64) -> Value {
+        let losses = self.losses.iter().map(|(loss, (count, _))| (loss, count));
+        let mut object = json!({
+            "time": now,
+            "complete": self.error.is_none() && !self.lacks_writes,
+            "checked": self.checked,
+            "copied": self.copied,
+            "bytes": self.bytes,
+            "renamed": self.renamed,
+            "removed": self.removed,
+            "failed": self.failed,
+            "losses": BTreeMap::from_iter(losses),
+            "volumes": self.volumes,
+        });
+        path::insert(&mut object, "destination", destination);
+        object
+    }
+
     /// Returns a sentence for each thing that the destination could not hold.
     pub(super) fn shortcomings(&self) -> Vec<String> {
         let sentences = self.losses.iter().map(|(loss, (count, paths))| {
@@ -104,10 +130,11 @@ impl Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { checked, copied, bytes, renamed, removed, .. } = *self;
         let (checked, bytes) = (counted(checked, "path"), print::bytes(bytes));
-        write!(
-            f,
-            "checked {checked}: {copied} copied ({bytes}), {renamed} renamed, {removed} removed"
-        )
+        write!(f, "checked {checked}: {copied} copied ({bytes}), ")?;
+        match self.volumes {
+            Some(volumes) => f.write_str(&counted(volumes, "volume")),
+            None => write!(f, "{renamed} renamed, {removed} removed"),
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Reads a tree as one snapshot shows it, across the edges of its volumes.
 //!
-//! A nested volume that cannot be read fails like a single path, so its old copy stays.
+//! A nested volume that cannot be read fails like a single path, so its old copy stays. An
+//! excluded path does not exist.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -11,6 +12,7 @@ use anyhow::{Context, anyhow, ensure};
 use parking_lot::RwLock;
 use rustix::io::Errno;
 
+use super::exclusions::Exclusions;
 use super::original::Original;
 use super::trouble::Trouble;
 use crate::survey::diff::{self, Diff, Renames};
@@ -29,6 +31,7 @@ pub(super) struct Source<'a> {
     /// The snapshot of each volume, or why it cannot be read, by the path at which it begins.
     parts: HashMap<PathBuf, (VolumeId, Result<Dir, String>)>,
     locked: Vec<VolumeId>,
+    pub(super) excluded: Exclusions,
 }
 
 impl<'a> Source<'a> {
@@ -37,6 +40,7 @@ impl<'a> Source<'a> {
         mut view: View<'a>,
         volumes: &[Volume],
         name: &str,
+        excluded: Exclusions,
     ) -> anyhow::Result<Self> {
         let (mut live, mut opened, mut locked) = (tree.live()?, Vec::new(), Vec::new());
         for volume in volumes.iter().filter(|it| matches!(view.state(it.id), State::Snapshot(_))) {
@@ -57,13 +61,25 @@ impl<'a> Source<'a> {
             ensure!(!has_lost(&view, *id), SnapshotGone);
             return Err(Trouble::Source.with(format!("the source cannot be read: {why}")).into());
         }
-        Ok(Self { view: RwLock::new(view), parts, locked })
+        Ok(Self { view: RwLock::new(view), parts, locked, excluded })
     }
 
-    /// Returns the changes since an earlier snapshot.
-    pub(super) fn since(&self, mut base: View<'a>, found: &dyn Fn(usize)) -> anyhow::Result<Diff> {
+    /// Returns the included volumes, each with its path, and its directory if that can be read.
+    pub(super) fn volumes(&self) -> impl Iterator<Item = (&Path, VolumeId, Option<&Dir>)> {
+        let included = self.parts.iter().filter(|(path, _)| !self.excluded.covers(path));
+        included.map(|(path, (id, dir))| (path.as_path(), *id, dir.as_ref().ok()))
+    }
+
+    /// Returns the changes since an earlier snapshot, which had its own exclusions.
+    pub(super) fn since(
+        &self,
+        (mut base, excluded): (View<'a>, &Exclusions),
+        found: &dyn Fn(usize),
+    ) -> anyhow::Result<Diff> {
         base.ignore(&self.locked);
-        diff::compare((&mut base, &mut self.view.write()), Renames::Detect, found)
+        let mut diff = diff::compare((&mut base, &mut self.view.write()), Renames::Detect, found)?;
+        self.excluded.apply(excluded, &mut diff);
+        Ok(diff)
     }
 
     pub(super) fn at<'b>(&'b self, path: &'b Path) -> Result<Original<'b>, PathError> {
@@ -71,6 +87,9 @@ impl<'a> Source<'a> {
     }
 
     fn locate<'b>(&'b self, path: &'b Path) -> Result<(VolumeId, Original<'b>), PathError> {
+        if self.excluded.covers(path) {
+            return Err(PathError { path: path.to_owned(), error: Errno::NOENT.into() });
+        }
         let within = |top: &Path| Some((self.parts.get(top)?, path.strip_prefix(top).ok()?));
         match path.ancestors().find_map(within).expect("one part begins at the top") {
             ((volume, Ok(dir)), path) => Ok((*volume, Original { dir, path })),
@@ -86,7 +105,9 @@ impl<'a> Source<'a> {
         if original.dir.number(original.path, "user.okapifs.volume")? != Some(volume.0) {
             return Err(original.error(io::Error::other("this volume was moved during the run")));
         }
-        original.names()
+        let mut names = original.names()?;
+        names.retain(|name| !self.excluded.covers(&dir.join(name)));
+        Ok(names)
     }
 
     /// Returns all paths that a file has in the tree.
@@ -94,7 +115,10 @@ impl<'a> Source<'a> {
         let (volume, original) = self.locate(path)?;
         let number = original.dir.number(original.path, INODE_ATTRIBUTE)?;
         let ino = number.map(Ino).ok_or_else(|| original.error(Errno::NODATA))?;
-        self.view.write().file(volume, ino).map_err(|it| original.error(io::Error::other(it)))
+        let found = self.view.write().file(volume, ino);
+        let mut paths = found.map_err(|it| original.error(io::Error::other(it)))?;
+        paths.retain(|path| !self.excluded.covers(path));
+        Ok(paths)
     }
 
     /// Fails if the snapshot that shows a path has been deleted, or its mount is gone.

@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! "OKAPIMIR"   the magic number
-//! version: 1   one byte
+//! version      one byte: 2 if there are exclusions, which older programs must not ignore, or else 1
 //! Stored       encoded like a message
+//! exclusions   only in version 2: a list of paths, encoded in the same way
 //! CRC32C       of everything before it, little-endian
 //! ```
 
@@ -15,11 +16,12 @@ use bincode::{Decode, Encode};
 use crc_fast::{CrcAlgorithm, checksum};
 
 use super::doubts::{Doubt, Doubts};
+use super::exclusions::Exclusions;
 use okapifs_protocol::types::{ClusterId, Ino, OpSeq};
 use okapifs_protocol::wire::{decode_unbounded, encode_unbounded};
 use okapifs_runtime::random::{Random, SystemRandom};
 
-const HEADER: &[u8] = b"OKAPIMIR\x01";
+const MAGIC: &[u8] = b"OKAPIMIR";
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct State {
@@ -33,6 +35,8 @@ pub(super) struct State {
     pub(super) doubts: Doubts,
     /// Where each numbered entry of the holding directory belongs.
     pub(super) moves: Vec<PathBuf>,
+    /// The subtrees of the base that count as absent.
+    pub(super) excluded: Exclusions,
 }
 
 /// Identifies a source directory at one moment.
@@ -71,7 +75,7 @@ impl Origin {
 impl State {
     pub(super) fn new(origin: Origin, created: i64) -> Self {
         let (id, (base, copied, doubts, moves)) = (SystemRandom.u128() as u32, Default::default());
-        Self { id, origin, base, created, copied, doubts, moves }
+        Self { id, origin, base, created, copied, doubts, moves, excluded: Exclusions::default() }
     }
 
     pub(super) fn draw_new_id(&mut self) {
@@ -84,7 +88,11 @@ impl State {
         let doubts = self.doubts.0.iter().map(|(path, doubt)| (bytes(path), *doubt)).collect();
         let moves = self.moves.iter().map(|path| bytes(path)).collect();
         let stored = Stored { id, origin, base: self.base.clone(), created, copied, doubts, moves };
-        let mut file = [HEADER, &encode_unbounded(&stored)].concat();
+        let excluded = Vec::from_iter(self.excluded.0.iter().map(|path| bytes(path)));
+        let mut file = match excluded.is_empty() {
+            true => [MAGIC, &[1], &encode_unbounded(&stored)].concat(),
+            false => [MAGIC, &[2], &encode_unbounded(&(stored, excluded))].concat(),
+        };
         file.extend(crc(&file));
         file
     }
@@ -93,12 +101,17 @@ impl State {
     pub(super) fn from_bytes(file: &[u8]) -> Option<Self> {
         let (checked, _) =
             file.split_last_chunk().filter(|(checked, sum)| crc(checked) == **sum)?;
-        let Stored { id, origin, base, created, copied, doubts, moves } =
-            decode_unbounded(checked.strip_prefix(HEADER)?).ok()?;
+        let (stored, excluded): (Stored, Vec<Vec<u8>>) = match checked.strip_prefix(MAGIC)? {
+            [1, rest @ ..] => (decode_unbounded(rest).ok()?, Vec::new()),
+            [2, rest @ ..] => decode_unbounded(rest).ok()?,
+            _ => return None,
+        };
+        let Stored { id, origin, base, created, copied, doubts, moves } = stored;
         let path = |bytes: Vec<u8>| PathBuf::from(OsString::from_vec(bytes));
         let doubts = Doubts(doubts.into_iter().map(|(at, doubt)| (path(at), doubt)).collect());
         let moves = moves.into_iter().map(path).collect();
-        Some(Self { id, origin, base, created, copied, doubts, moves })
+        let excluded = Exclusions(excluded.into_iter().map(path).collect());
+        Some(Self { id, origin, base, created, copied, doubts, moves, excluded })
     }
 }
 
@@ -123,6 +136,8 @@ mod tests {
         let mut state = State::new(origin, 10);
         state.moves.push(OsString::from_vec(b"a/\xff".to_vec()).into());
         state.doubts.add_tree(&state.moves[0], Check::Content);
+        assert_eq!(State::from_bytes(&state.to_bytes()).as_ref(), Some(&state));
+        state.excluded.0.insert("b".into());
         let file = state.to_bytes();
         assert_eq!(State::from_bytes(&file), Some(state));
         for at in 0..file.len() {

@@ -41,7 +41,7 @@ pub struct Diff {
     pub changes: Vec<Change>,
     /// The volumes that have no snapshot in one of the views. Anything below them may have changed.
     pub unknown: Vec<PathBuf>,
-    /// Where removed volumes were. Their files are gone too, but are not listed.
+    /// The trees that changed as a whole, such as removed volumes. Their files are not listed.
     pub unlisted: Vec<PathBuf>,
 }
 

@@ -54,7 +54,7 @@ pub struct Tree {
     pub(crate) dir: Dir,
     pub(crate) top: Ino,
     /// The volume of the directory itself.
-    volume: VolumeId,
+    pub(crate) volume: VolumeId,
 }
 
 /// A volume that holds a part of a tree.

@@ -6,7 +6,9 @@ mod disks;
 mod identity;
 mod mirror;
 mod model;
+mod nightly;
 mod recipes;
+mod restores;
 mod sources;
 mod surveys;
 
@@ -24,6 +26,12 @@ use crate::common::wait_for;
 tests![
     conformance::mirrors_keep_their_rules_on_every_filesystem,
     model::killed_runs_lose_nothing_and_the_next_run_repairs_them,
+    nightly::the_agent_runs_a_mirror_at_its_time_and_makes_up_a_missed_run: Waits,
+    model::exclusions_hold_across_renames_links_and_kills,
+    restores::a_destroyed_cluster_returns_with_its_ten_volumes,
+    restores::a_restore_says_what_it_cannot_provide,
+    restores::a_restore_needs_only_a_readable_mirror,
+    nightly::exclusions_stay_until_a_run_gives_others,
     mirror::a_run_copies_only_changed_files_and_keeps_the_replaced_versions: Quick,
     mirror::renames_are_finished_after_a_kill_even_without_the_source,
     mirror::a_lost_base_or_verify_finds_every_difference,

@@ -63,6 +63,38 @@ pub(super) fn killed_runs_lose_nothing_and_the_next_run_repairs_them() {
     cluster.assert_clean();
 }
 
+pub(super) fn exclusions_hold_across_renames_links_and_kills() {
+    need(&["rsync", "strace", "setfacl"]);
+    let cluster = Cluster::new(3, 2, 1);
+    let ((mut story, source), copy) = (Story::begin(&cluster), cluster.scratch().join("copy"));
+    let mut excluded = Vec::<PathBuf>::new();
+    for round in 0..if long() { 200 } else { 8 } {
+        story.change(if round == 0 { 60 } else { 25 });
+        let (before, mut flags) = (contents(&copy), Vec::new());
+        if round % 3 == 0 {
+            let paths = walk(&source).split_off(1);
+            let kinds = [is_dir, is_dir, is_file];
+            excluded = kinds.iter().filter_map(|kind| story.pick(&paths, kind).ok()).collect();
+            flags.extend(excluded.iter().map(|path| format!("--exclude={}", path.display())));
+            flags.extend(excluded.is_empty().then(|| "--exclude-nothing".to_owned()));
+        }
+        let flags = Vec::from_iter(flags.iter().map(String::as_str));
+        if round % 2 == 1 {
+            let (calls, nth) = story.draw_kill();
+            killed_at(&mirror_command(&source, &copy, &flags), calls, nth).output().expect("run");
+            if flags.is_empty() {
+                story.change(10);
+            }
+        }
+        mirror(&source, &copy, &flags);
+        let hidden = excluded.iter().filter_map(|path| path.strip_prefix(&source).ok());
+        let hidden = hidden.map(|path| format!("--filter=hide /{}", path.display()));
+        let flags = Vec::from_iter(hidden.chain(["-H".to_owned()]));
+        assert_eq!(rsync_changes(&source, &copy, &flags), "", "round {round}: {excluded:?}");
+        assert!(before.is_subset(&contents(&copy)), "round {round} has destroyed a file");
+    }
+}
+
 /// Compares the mirror with the latest snapshot of each volume. Returns that snapshot's name.
 fn assert_equals_snapshots(cluster: &Cluster, source: &Path, copy: &Path) -> String {
     let list = |what| {
@@ -115,7 +147,7 @@ fn walk(top: &Path) -> Vec<PathBuf> {
 
 /// Returns the contents of all files in a mirror, including those that were set aside.
 pub(super) fn contents(copy: &Path) -> BTreeSet<Vec<u8>> {
-    let own = ["state", "suspects", "abilities", "complete", "lock", "new"]
+    let own = ["state", "suspects", "abilities", "volumes", "complete", "lock", "new"]
         .map(|name| copy.join(HOME).join(name));
     let mut paths = walk(copy);
     paths.retain(|path| is_file(path) && !own.iter().any(|own| path.starts_with(own)));

@@ -113,10 +113,10 @@ pub(super) fn the_manual_restores_a_mirror_into_a_new_cluster() {
         mirror(&source, &copy, &[]);
     }
     let manual = include_str!("../../../docs/backups.md");
-    let restore = manual.lines().find(|line| line.starts_with("rsync ")).expect("documented");
-    let restore =
-        restore.replace("/mnt/okapi", ".").replace("/mnt/usb", &disk.at.to_string_lossy());
-    shell(&new.mnt(), &restore);
+    let restore = manual.lines().find_map(|line| line.strip_prefix("okapifs mirror --restore "));
+    let paths = restore.expect("documented").replace("/mnt/okapi", ".");
+    let paths = paths.replace("/mnt/usb", &disk.at.to_string_lossy());
+    shell(&new.mnt(), &format!("{OKAPIFS} mirror --restore {paths}"));
     let compare = format!(
         "rsync -niaHAXc --delete {}/ restored/; du -m restored/moved/v/holes",
         source.display()

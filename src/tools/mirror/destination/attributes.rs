@@ -22,6 +22,9 @@ use okapifs_protocol::types::acl::{ACCESS_ACL, is_acl, without_acl};
 use okapifs_runtime::system::beneath::{Dir, PathError, by_descriptor};
 use okapifs_runtime::system::copy::{copy_times, set_mode, xattr, xattr_names, xattrs};
 
+/// XFS lists its ACLs a second time, under names that begin like this.
+const XFS_ACL: &[u8] = b"trusted.SGI_ACL_";
+
 /// The attributes of an original.
 struct Wanted {
     file: Metadata,
@@ -204,9 +207,7 @@ impl Destination<'_> {
         let may_have_acl = is.gid() == wanted.file.gid() && !self.is_private_top(is);
         let is_safe = |name: &OsStr| name.as_bytes() != ACCESS_ACL || may_have_acl;
         let mut extra = unless_refused(xattr_names(&path))?.unwrap_or_default();
-        extra.retain(|name| !own.contains(name));
-        // XFS lists its ACLs a second time.
-        extra.retain(|name| !name.as_encoded_bytes().starts_with(b"trusted.SGI_ACL_"));
+        extra.retain(|name| !own.contains(name) && !name.as_bytes().starts_with(XFS_ACL));
         extra.retain(|name| !wanted.xattrs.contains_key(name) || !is_safe(name));
         if !self.abilities.is_privileged && extra.len() + wanted.xattrs.len() > 0 {
             self.set_mode(copy, is.mode() | 0o600)?;
@@ -239,6 +240,12 @@ impl Destination<'_> {
         }
         Ok(is_set()? || unless_refused(removexattr(path, name)).map(|_| false)?)
     }
+}
+
+/// Returns true for an extended attribute that a copy has got from its filesystem or machine.
+pub(in crate::mirror) fn is_of_the_disk(name: &OsStr) -> bool {
+    let prefixes = [XFS_ACL, b"security.selinux", b"system.", b"btrfs."];
+    !is_acl(name.as_bytes()) && prefixes.iter().any(|it| name.as_bytes().starts_with(it))
 }
 
 fn owner(file: &Metadata) -> (u32, u32) {

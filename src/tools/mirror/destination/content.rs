@@ -4,9 +4,12 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
+use crate::mirror::original::Original;
+use okapifs_runtime::system::beneath::{Dir, PathError};
 use okapifs_runtime::system::copy::next_data;
 
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -15,9 +18,19 @@ const BLOCK_BYTES: usize = 64 << 10;
 
 /// An error, and which of the two files it is about.
 #[derive(Debug)]
-pub(super) enum Failure {
+pub(in crate::mirror) enum Failure {
     Source(io::Error),
     Copy(io::Error),
+}
+
+impl Failure {
+    /// Names the file that it is about. The copy is at `path` in `dir`.
+    pub(in crate::mirror) fn at(self, original: Original<'_>, dir: &Dir, path: &Path) -> PathError {
+        match self {
+            Self::Source(error) => original.error(error),
+            Self::Copy(error) => dir.error(path)(error),
+        }
+    }
 }
 
 /// Visits the source's bytes wherever it has data, or the copy has. Stops and returns
@@ -54,7 +67,7 @@ pub(super) fn is_same(source: (&File, u64), copy: &File) -> Result<bool, Failure
 }
 
 /// Writes the source's bytes to an empty file. Fills the holes unless the copy `seeks`.
-pub(super) fn copy(
+pub(in crate::mirror) fn copy(
     source: (&File, u64),
     (copy, seeks): (&File, bool),
     wrote: &dyn Fn(u64),

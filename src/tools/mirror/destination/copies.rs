@@ -128,7 +128,7 @@ impl Destination<'_> {
                 self.room.write(needed, || {
                     self.restrict(original, path)?;
                     apply(patch, (original, staged.as_ref()), &copy, wrote)
-                        .map_err(|failure| explain(failure, original, &self.root, path))
+                        .map_err(|failure| failure.at(original, &self.root, path))
                         .inspect_err(|_| {
                             log::error!("the copy of {} is half changed", quoted(path));
                         })
@@ -157,7 +157,7 @@ impl Destination<'_> {
             let (file, old) = (dir.create(name)?, self.root.regular(path, OFlags::RDONLY)?);
             ioctl_ficlone(&file, old).map_err(dir.error(name))?;
             apply(&patch, (original, None), &file, wrote)
-                .map_err(|failure| explain(failure, original, dir, name.as_ref()))?;
+                .map_err(|failure| failure.at(original, dir, name.as_ref()))?;
             drop(file);
             self.copy_attributes(original, dir, name.as_ref())
         };
@@ -180,7 +180,7 @@ impl Destination<'_> {
                 // The file is closed before it gets its times, because a share may set them then.
                 let (from, file) = (original.open()?, dir.create(name)?);
                 content::copy((&from, wanted.len()), (&file, self.abilities.seeks), wrote)
-                    .map_err(|failure| explain(failure, original, dir, name.as_ref()))?;
+                    .map_err(|failure| failure.at(original, dir, name.as_ref()))?;
                 sync(&file).map(|()| true).map_err(dir.error(name))?
             }
             FileType::Symlink => {
@@ -260,11 +260,4 @@ fn apply(
         )?;
     }
     sync(copy).map_err(Failure::Copy)
-}
-
-fn explain(failure: Failure, original: Original<'_>, dir: &Dir, path: &Path) -> PathError {
-    match failure {
-        Failure::Source(error) => original.error(error),
-        Failure::Copy(error) => dir.error(path)(error),
-    }
 }

@@ -4,7 +4,9 @@
 //! .okapifs-mirror/lock          locked while a run works here; names that run
 //!                 state         see `state`
 //!                 suspects      more trees in doubt: NUL, `t` (times) or `c` (content), path, NUL
-//!                 abilities     the result of the last probe, which is only compared
+//!                 volumes       see `layout`
+//!                 abilities     the result of the last probe; its second byte is `1` if modes are kept
+//!                 mode          the source's mode in octal, if the top directory is more private
 //!                 complete      was created at the end of the last complete run
 //!                 new/          copies that are not finished yet, see `staging`
 //!                 moving/       files that are being renamed, see `moves`
@@ -178,7 +180,7 @@ fn open_or_create(dir: &Dir, name: &str, flags: OFlags) -> Result<File, PathErro
     }
 }
 
-fn read(dir: &Dir, name: &str) -> Result<Option<Vec<u8>>, PathError> {
+pub(super) fn read(dir: &Dir, name: &str) -> Result<Option<Vec<u8>>, PathError> {
     let Some(mut file) = if_missing(dir.regular(name, OFlags::RDONLY))? else { return Ok(None) };
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).map_err(dir.error(name))?;

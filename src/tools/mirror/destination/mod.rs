@@ -9,6 +9,7 @@
 //! | module | job |
 //! |---|---|
 //! | [`home`] | the state directory and its lock |
+//! | [`reader`] | opens a mirror for a restore |
 //! | [`names`], [`spellings`], [`staging`] | finds, creates, moves and removes names |
 //! | [`residents`] | recognizes other mirrors, servers and nodes |
 //! | [`copies`], [`content`] | compares and writes files |
@@ -26,13 +27,17 @@ mod content;
 mod copies;
 mod home;
 mod names;
+mod reader;
 mod replaced;
 mod residents;
 mod room;
 mod spellings;
 mod staging;
 
+pub(super) use attributes::is_of_the_disk;
+pub(super) use content::copy as copy_content;
 pub(super) use home::{HOME, InUse, is_content, peek};
+pub(super) use reader::Reader;
 pub(super) use residents::Resident;
 pub(super) use room::Neighbours;
 
@@ -48,6 +53,7 @@ use self::room::Room;
 use self::spellings::Spellings;
 use self::staging::Staging;
 use super::doubts::Check;
+use super::layout::Layout;
 use super::state::State;
 use super::trouble::Trouble;
 use okapifs_fuse::disk_of;
@@ -142,6 +148,24 @@ impl<'a> Destination<'a> {
             }
             self.home.clear_suspects()?;
             calls::sync_dir(&self.root)
+        };
+        saved().map_err(|error| cannot_use(&self.root.path_of(""), error.into()))
+    }
+
+    /// Returns the recorded volumes, or none if that file is missing or damaged.
+    pub(super) fn layout(&self) -> Result<Layout, PathError> {
+        Ok(self.home.read("volumes")?.and_then(|it| Layout::from_bytes(&it)).unwrap_or_default())
+    }
+
+    /// Replaces the recorded volumes, atomically and durably.
+    pub(super) fn save_layout(&self, layout: &Layout) -> anyhow::Result<()> {
+        let bytes = layout.to_bytes();
+        let saved = || {
+            if self.home.read("volumes")?.as_ref() == Some(&bytes) {
+                return Ok(());
+            }
+            self.room.try_to_make(bytes.len() as u64)?;
+            self.home.replace("volumes", &bytes)
         };
         saved().map_err(|error| cannot_use(&self.root.path_of(""), error.into()))
     }
