@@ -88,7 +88,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         print::json(Vec::from_iter(rows.iter().map(quotas::named_json)))?;
     } else if rows.is_empty() {
         print::note(format_args!(
-            "no quota for a user or a group applies to you in {}",
+            "{} has no quota for a user or a group that you may see",
             quoted(&dir)
         ));
     } else {
@@ -99,12 +99,12 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
 
 fn set(set: &Set, cluster: Option<&str>) -> anyhow::Result<()> {
     let [bytes, files] = [set.bytes, set.files].map(|it| it.map(|Setting(limit)| limit));
-    ensure!(bytes.or(files).is_some(), "nothing to change: give a size such as 200G, or --files");
     let account = match (&set.user, &set.group) {
         (Some(name), _) => owners::user(name)?,
         (_, Some(name)) => owners::group(name)?,
         _ => Account::EachUser,
     };
+    ensure!(bytes.or(files).is_some(), "nothing to change: give a size such as 200G, or --files");
     let (path, directory) = (&set.volume, find::directory_of(&set.volume)?);
     refuse_below_top(path)?;
     let subject = (directory, account.to_cluster(&quotas::policy_at(path)?));
@@ -120,7 +120,7 @@ fn set(set: &Set, cluster: Option<&str>) -> anyhow::Result<()> {
     let is_over = |row: &_| account == Account::EachUser && quotas::percent(row) >= Some(100);
     rows.retain(|row| row.account == account || is_over(row));
     match rows.is_empty() {
-        true => print::line(format_args!("{} has no quota of its own", owners::described(account))),
+        true => print::line(format_args!("no limit is set for {}", owners::described(account))),
         false => print::table(&quotas::table(&rows)),
     }
     Ok(())

@@ -1,5 +1,6 @@
 //! `okapifs restore`: restores old versions of files and directories.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -80,7 +81,14 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
     }));
     let (mut undo, mut all, mut failed) = (Undo::default(), Vec::new(), 0);
     let mut ended = Ok(());
-    for path in &arguments.paths {
+    // A directory comes before its files, and may bring them back. They then need no older version.
+    let exists = |path: &Path| path.symlink_metadata().is_ok();
+    let mut paths = Vec::from_iter(arguments.paths.iter().map(|path| (path, exists(path))));
+    let missing = BTreeSet::from_iter(paths.iter().filter(|it| !it.1).map(|it| it.0.as_path()));
+    paths.sort_by_key(|(path, _)| {
+        path.ancestors().skip(1).filter(|it| missing.contains(it)).count()
+    });
+    for (path, _) in paths.into_iter().filter(|(path, existed)| *existed || !exists(path)) {
         match restore(&std::path::absolute(path)?, arguments, cluster, &mut undo, &is_ended) {
             Ok(report) => {
                 failed += report.failures().count() as u64;

@@ -19,6 +19,8 @@ tests![
     a_group_shares_a_quota_and_users_see_only_their_own: Quick,
     quotas_follow_the_id_map_of_a_mount,
     a_restore_that_a_quota_stops_leaves_the_present_files,
+    a_restore_into_a_full_group_changes_nothing,
+    quotas_reveal_no_hidden_volume_and_no_user_outside_a_subtree,
 ];
 
 const MIB: u64 = 1 << 20;
@@ -187,4 +189,40 @@ fn a_restore_that_a_quota_stops_leaves_the_present_files() {
         assert_eq!(fs::read_to_string(mnt.join(name)).expect("it stays"), "new\n");
     }
     succeeds(ALICE, mnt, "okapifs restore fits --snapshot old; cmp fits .snapshot/old/fits");
+}
+
+fn a_restore_into_a_full_group_changes_nothing() {
+    let cluster = Cluster::new(3, 2, 1);
+    open_to_users(&cluster);
+    let mnt = &cluster.mnt();
+    succeeds(0, mnt, &format!("chgrp {PHYSICS} .; chmod 2777 ."));
+    succeeds(ALICE, mnt, "head -c 900K /dev/zero | tee theirs > regrouped");
+    succeeds(0, mnt, "okapifs snapshot create old .");
+    succeeds(ALICE, mnt, &format!("rm theirs; echo new > regrouped; chgrp {ALICE} regrouped"));
+    succeeds(BOB, mnt, "echo new > theirs");
+    succeeds(
+        0,
+        mnt,
+        &format!("okapifs snapshot create new .; okapifs quota set . --group {PHYSICS} 1K"),
+    );
+    for (user, name) in [(0, "theirs"), (ALICE, "regrouped")] {
+        fails(user, mnt, &format!("okapifs restore {name} --snapshot old"), "raise the quota");
+        assert_eq!(fs::read_to_string(mnt.join(name)).expect("it stays"), "new\n");
+    }
+}
+
+fn quotas_reveal_no_hidden_volume_and_no_user_outside_a_subtree() {
+    let mut cluster = Cluster::new(3, 2, 1);
+    open_to_users(&cluster);
+    let mnt = &cluster.mnt();
+    succeeds(0, mnt, "mkdir -m 700 secret; mkdir public; okapifs quota set . --each-user 1M");
+    for volume in ["secret/plan", "public/open"] {
+        let set = format!("okapifs quota set {volume} --group {PHYSICS} 1M");
+        succeeds(0, mnt, &format!("okapifs volume create {volume}; {set}"));
+    }
+    let volumes =
+        |user, dir| Vec::from_iter(quotas(user, dir).iter().map(|row| row["volume"].clone()));
+    assert_eq!(volumes(ALICE, mnt), ["/", "/public/open"]);
+    let (_, guest) = &cluster.join_guest(&["--subtree", "/public"], "/public");
+    assert_eq!(volumes(0, guest), ["/public/open"; 2]);
 }

@@ -23,6 +23,7 @@ tests![
     a_failure_stops_nothing_else_and_is_listed,
     nested_volumes_are_included_or_reported,
     a_restore_that_fits_works_under_a_full_quota,
+    paths_that_return_with_their_directory_keep_their_last_version,
     a_restore_removes_what_a_killed_one_has_left,
     sync_and_restore_save_data_despite_fsync_dir_names: Quick,
 ];
@@ -339,4 +340,19 @@ fn sync_and_restore_save_data_despite_fsync_dir_names() {
     // The monitors cannot know that the dead mount had saved everything.
     run(0, &mnt, "okapifs snapshot create S . --force; rm -r d; okapifs sync .");
     crash_after("okapifs restore d --snapshot S");
+}
+
+/// `history -r` lists a deleted directory together with its files.
+fn paths_that_return_with_their_directory_keep_their_last_version() {
+    let (_cluster, mnt) = &cluster();
+    let snapshot = "okapifs snapshot create";
+    run(
+        0,
+        mnt,
+        &format!("mkdir d; echo old > d/f; {snapshot} a .; echo last > d/f; {snapshot} b ."),
+    );
+    for paths in ["d d/f", "d/f d"] {
+        run(0, mnt, &format!("rm -r d; okapifs restore {paths}"));
+        assert_eq!(fs::read_to_string(mnt.join("d/f")).expect("restored"), "last\n");
+    }
 }

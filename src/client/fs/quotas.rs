@@ -3,6 +3,8 @@
 //! A call that fits in the mount's [allowances](crate::session::allowances) waits for nothing. The
 //! monitors accept all buffered data and deferred operations, so no such quota ever parks any.
 
+use std::collections::BTreeSet;
+
 use super::prepare::Preparation;
 use super::{Fs, SetAttr};
 use crate::deferred_ops::delegations::DeferredOps;
@@ -35,6 +37,12 @@ impl Fs {
             Box::pin(self.session.renew()).await;
         }
         self.session.allowances.lock().are_any() != Some(false)
+    }
+
+    /// Returns true if users or groups have quotas in the volume of an inode.
+    pub(super) async fn has_owner_quotas_at(&self, ino: Ino) -> Result<bool, Errno> {
+        let volume = self.getattr(ino).await?.volume;
+        Ok(self.has_owner_quotas().await && self.session.allowances.lock().may_apply_in(volume))
     }
 
     /// Returns the error for a demand that a quota refuses.
@@ -144,18 +152,13 @@ impl Fs {
             return Ok(encode(&Vec::<Row>::new()));
         }
         let id_map = self.session.id_map();
-        // Root's new files can count against a group of which root is not a member.
-        let inherited = self.attr(dir).await?.inherited_group().filter(|_| uid == 0);
-        let groups = groups
-            .iter()
-            .chain(&inherited)
-            .map(|gid| Account::Group(id_map.policy().to_cluster(*gid)));
-        let mut accounts = Vec::from_iter(groups);
-        accounts.push(Account::User(id_map.policy().to_cluster(uid)));
-        accounts.sort();
-        accounts.dedup();
+        // New files count against a setgid directory's group, even if the caller is not a member.
+        let inherited = self.attr(dir).await?.inherited_group();
+        let to_cluster = |id: &u32| id_map.policy().to_cluster(*id);
+        let groups = BTreeSet::from_iter(groups.iter().chain(&inherited).map(to_cluster));
+        let (uid, groups) = (to_cluster(&uid), Vec::from_iter(groups));
         self.session.deferred.save(DeferredOps::last).await;
-        let question = admin::Request::Quotas(Request::Own { dir, accounts });
+        let question = admin::Request::Quotas(Request::Own { dir, uid, groups });
         let answer = self.session.ask_about_cluster(question).await;
         let mut rows = unpack!(Response::Rows, unpack!(admin::Response::Quotas, answer))?;
         while encode(&rows).len() > XATTR_VALUE_MAX {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::prepare::{Preparation, prepare};
 use super::{Fs, Handle, Place};
-use crate::content::layers::{Segment, Source};
+use crate::content::layers::Source;
 use crate::content::{BLOCK64, block_start};
 use crate::file::Unclosed;
 use crate::file::pages::Route;
@@ -118,13 +118,13 @@ impl Fs {
             || self.has_future_ctime(&state)
             || open.has_missed_loss(&state)
             || route != Route::WriteBack
-                && self.verdict(state.owners()?, Amount::of_bytes(blocks_of(&range)))
+                && self.verdict(state.owners()?, Amount::of_bytes(data.len() as u64))
                     != Verdict::Fits
             || !self.flusher.passes_throttle(&mut state, &range)
         {
             return None;
         }
-        let admission = self.flusher.admit(Demand::of(&state, blocks_of(&range)));
+        let admission = self.flusher.admit(demand(&state, &range));
         let Admission::Go(_earmark) = admission else { return None };
         self.put(file, &mut state, Some(route), (place, offset), data);
         Some(Ok(offset))
@@ -202,10 +202,12 @@ impl Fs {
         range: &Range<u64>,
         is_mapped: bool,
     ) -> Result<Option<Earmark>, ChangeError> {
-        let demand = Demand::of(&file.state(), blocks_of(range));
+        let demand = demand(&file.state(), range);
         let demand = if is_mapped { demand.overdrawing() } else { demand };
         match self.flusher.wait_for_capacity(demand).await {
-            Err(ChangeError::Failed(Errno::OverQuota)) if self.overwrites(file, range).await? => {
+            Err(ChangeError::Failed(Errno::OverQuota))
+                if self.new_bytes(file, range).await? == 0 =>
+            {
                 self.flusher.wait_for_capacity(demand.overwriting()).await
             }
             admitted => admitted,
@@ -215,22 +217,25 @@ impl Fs {
     /// Fails if a write would take the file's owner or group beyond a quota.
     async fn check_owners(&self, file: &Arc<File>, range: &Range<u64>) -> Result<(), Errno> {
         let Some(owners) = file.state().owners() else { return Ok(()) };
-        let demand = Amount::of_bytes(blocks_of(range));
-        // The first test spares a database at the limit a flush for each write.
-        let is_allowed = self.verdict(owners, demand) == Verdict::Exceeds
-            && self.overwrites(file, range).await?
-            || self.has_allowance(owners, demand).await
-            || self.overwrites(file, range).await?;
-        if is_allowed { Ok(()) } else { Err(self.refuse(owners, demand)) }
+        let whole = Amount::of_bytes(range.end - range.start);
+        if self.verdict(owners, whole) != Verdict::Exceeds
+            && self.has_allowance(owners, whole).await
+        {
+            return Ok(());
+        }
+        self.check_allowance(owners, Amount::of_bytes(self.new_bytes(file, range).await?)).await
     }
 
-    /// Returns true if the file has data in the whole range, so that a write there needs no quota.
-    async fn overwrites(&self, file: &Arc<File>, range: &Range<u64>) -> Result<bool, Errno> {
-        if range.end > file.state().size() {
-            return Ok(false);
+    /// Returns how many bytes of a range have no data yet. Only those need quota.
+    async fn new_bytes(&self, file: &Arc<File>, range: &Range<u64>) -> Result<u64, Errno> {
+        let end = file.state().size().clamp(range.start, range.end);
+        let mut bytes = range.end - end;
+        if range.start < end {
+            let segments = self.reader.view(file, range.start..end).await?.segments;
+            let holes = segments.iter().filter(|segment| matches!(segment.source, Source::Zeros));
+            bytes += holes.map(|hole| hole.range.end - hole.range.start).sum::<u64>();
         }
-        let view = self.reader.view(file, range.clone()).await?;
-        Ok(!view.segments.iter().any(|segment: &Segment| matches!(segment.source, Source::Zeros)))
+        Ok(bytes)
     }
 
     /// Clears a range that covers no whole block.
@@ -305,10 +310,12 @@ impl Fs {
     }
 }
 
-/// Returns the size in bytes of the blocks that a range touches. No more than this becomes dirty,
-/// even after partial blocks are filled.
-fn blocks_of(range: &Range<u64>) -> u64 {
-    range.end.next_multiple_of(BLOCK64) - block_start(range.start)
+/// Describes a write by the blocks that it touches, up to the end of the file. No more than this
+/// becomes dirty, even after partial blocks are filled.
+fn demand(state: &FileState, range: &Range<u64>) -> Demand {
+    let (size, blocks_end) = (state.size(), range.end.next_multiple_of(BLOCK64));
+    let end = if range.start <= size { blocks_end.min(size.max(range.end)) } else { blocks_end };
+    Demand::of(state, end - block_start(range.start))
 }
 
 fn range(offset: u64, data: &[u8]) -> Result<Range<u64>, Errno> {

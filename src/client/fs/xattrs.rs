@@ -197,6 +197,9 @@ impl Fs {
             }
             b"extents" => Ok(HEXLOWER.encode(&self.extents_hash(ino).await?).into_bytes()),
             b"volume" => Ok(self.getattr(ino).await?.volume.directory().to_string().into_bytes()),
+            b"owner_quotas" => {
+                Ok(vec![if self.has_owner_quotas_at(ino).await? { b'1' } else { b'0' }])
+            }
             b"health" => self.health().await,
             b"history" => Ok(self.history_days(ino).await?.to_string().into_bytes()),
             b"stats" => Ok(self.stats().into_bytes()),

@@ -90,15 +90,12 @@ impl Allowances {
         self.limited.as_ref().map(|limited| !limited.is_empty())
     }
 
-    /// Judges a demand, and includes its accounts in the next renewals.
     pub(crate) fn verdict(&mut self, owners: Owners, demand: Amount) -> Verdict {
-        if self.limited.as_ref().is_some_and(|limited| !limited.contains(&owners.volume)) {
+        if !self.may_apply_in(owners.volume) {
             return Verdict::Fits;
         }
         let [user, group] = owners.keys().map(|key| {
-            let Allowance { charged, ceiling, idle_renewals, .. } =
-                self.accounts.entry(key).or_default();
-            *idle_renewals = 0;
+            let Allowance { charged, ceiling, .. } = self.used(key);
             let Some(ceiling) = ceiling else { return Verdict::Unknown };
             let left = combined(*ceiling, *charged, |most, used| (most - used).max(0));
             let fits = left.into_iter().zip(totals(demand)).all(|(left, more)| more <= left);
@@ -109,18 +106,31 @@ impl Allowances {
 
     /// Charges a change that is buffered, deferred or applied.
     pub(crate) fn charge(&mut self, owners: Owners, amount: Amount) {
+        if !self.may_apply_in(owners.volume) {
+            return;
+        }
         let [first, second] = owners.keys();
         for key in std::iter::once(first).chain((second != first).then_some(second)) {
-            if let Some(Allowance { charged, .. }) = self.accounts.get_mut(&key) {
-                *charged = combined(*charged, totals(amount), |so_far, more| so_far + more);
-            }
+            let Allowance { charged, .. } = self.used(key);
+            *charged = combined(*charged, totals(amount), |so_far, more| so_far + more);
         }
+    }
+
+    pub(crate) fn may_apply_in(&self, volume: VolumeId) -> bool {
+        self.limited.as_ref().is_none_or(|limited| limited.contains(&volume))
+    }
+
+    /// Returns an account's allowance, and includes the account in the next renewals.
+    fn used(&mut self, key: Key) -> &mut Allowance {
+        let allowance = self.accounts.entry(key).or_default();
+        allowance.idle_renewals = 0;
+        allowance
     }
 
     /// Records a failed call for the next renewal, so that the leader can make an event of it.
     pub(crate) fn refuse(&mut self, owners: Owners, demand: Amount) {
         for key in owners.keys() {
-            self.accounts.entry(key).or_default().refused = demand;
+            self.used(key).refused = demand;
         }
     }
 

@@ -25,7 +25,7 @@ use super::txn::{Txn, exists, get, scan};
 use crate::migrations::Rule;
 use crate::store::{Read, StoreError, prefix_end};
 use okapifs_protocol::types::acl::ACCESS_ACL;
-use okapifs_protocol::types::gates::{EXECUTE, READ};
+use okapifs_protocol::types::gates::{EXECUTE, READ, User};
 use okapifs_protocol::types::{FileKind, Gate, Gates, Ino, OpSeq, VolumeId, limits};
 use okapifs_protocol::wire::queries::SnapshotId;
 
@@ -78,6 +78,26 @@ pub(super) fn guard_removal(
         }
     }
     Ok(())
+}
+
+/// Returns true if a user may list every directory from `top` down to the parent of `dir`, and so
+/// could find the path of `dir`.
+pub(super) fn may_list_way(
+    read: &dyn Read,
+    user: &User,
+    top: Ino,
+    dir: Ino,
+) -> Result<bool, StoreError> {
+    for found in upwards(read, dir).skip(1) {
+        let (ino, inode) = found?;
+        if !gate(read, ino, &inode)?.admits(user, READ | EXECUTE) {
+            return Ok(false);
+        }
+        if ino == top {
+            break;
+        }
+    }
+    Ok(true)
 }
 
 fn is_open(guard: &Guard) -> bool {

@@ -15,9 +15,6 @@ pub const OWN_ATTRIBUTE: &str = "user.okapifs.quotas";
 /// Reading this attribute gives the [`ClientPolicy`] whose ID map the mount applies, encoded.
 pub const POLICY_ATTRIBUTE: &str = "user.okapifs.policy";
 
-/// The most accounts in [`Request::Own`].
-pub const ACCOUNTS_MAX: usize = 1024;
-
 /// The subject of a quota.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Encode, Decode)]
 pub enum Account {
@@ -124,9 +121,9 @@ pub enum Request {
     /// Lists the accounts with files or a quota, in the volume that contains `dir` and in the volumes
     /// below `dir`. Answered by the next [`Response::Rows`] in ascending order, or none at the end.
     List { dir: Ino, after: Option<(VolumeId, Account)> },
-    /// Like [`Self::List`], for those of these accounts that have a limit. A volume below `dir` is
-    /// omitted for a user who has neither files nor a quota of their own in it.
-    Own { dir: Ino, accounts: Vec<Account> },
+    /// Like [`Self::List`], for a user and these groups, as far as they have limits. A volume below
+    /// `dir` is omitted if the user cannot find it, or has neither files nor a quota of their own there.
+    Own { dir: Ino, uid: u32, groups: Vec<u32> },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]

@@ -226,7 +226,8 @@ impl<'a> Quota<'a> {
         if !checked.problems.is_empty() {
             history.fail(Checker::State, history.now(), checked.problems.join("\n"));
         }
-        let rows = cluster.newest(|state| query::quota_rows(state, self.fixed, None)).unwrap();
+        let rows =
+            cluster.newest(|state| query::quota_rows(state, (self.fixed, None), None)).unwrap();
         for row in rows.iter().filter(|row| row.volume.directory() == self.fixed) {
             let mounts = match row.account {
                 Account::User(SETTLED) => 1,

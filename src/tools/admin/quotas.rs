@@ -26,15 +26,17 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// are the cluster's. `level` is the cluster's too.
 pub async fn list(admin: &Admin, level: u32, dir: Ino) -> anyhow::Result<Vec<Row>> {
     let mut rows: Vec<Row> = Vec::new();
-    while level >= OWNER_QUOTA_LEVEL {
+    if level < OWNER_QUOTA_LEVEL {
+        return Ok(rows);
+    }
+    loop {
         let after = rows.last().map(|row| (row.volume, row.account));
         let page = payload!(ask(admin, Request::List { dir, after }).await?, Response::Rows)?;
         if page.is_empty() {
-            break;
+            return Ok(rows);
         }
         rows.extend(page);
     }
-    Ok(rows)
 }
 
 /// Changes the quota of an account with a cluster ID, and waits until the limits apply. `progress`
@@ -79,9 +81,7 @@ fn attribute(dir: &Path, name: &str) -> anyhow::Result<Vec<u8>> {
 pub fn at(dir: &Path, chosen: Option<&str>) -> anyhow::Result<Vec<Row>> {
     let (ino, policy) = (find::directory_of(dir)?, policy_at(dir)?);
     let mut rows: Vec<Row> = match find::cluster_of(dir, chosen) {
-        Err(_) if chosen.is_none() && !rustix::process::geteuid().is_root() => {
-            decode(&attribute(dir, OWN_ATTRIBUTE)?)?
-        }
+        Err(_) if !rustix::process::geteuid().is_root() => decode(&attribute(dir, OWN_ATTRIBUTE)?)?,
         cluster => super::run(&cluster?, async |admin| {
             list(admin, admin.status().await?.level, ino).await
         })?,

@@ -15,12 +15,9 @@ use rustix::io::Errno;
 
 use super::POLL_INTERVAL;
 use super::compare::Side;
-use super::snapshots::VOLUME;
 use super::stat::Stat;
-use okapifs_protocol::wire::decode;
-use okapifs_protocol::wire::quotas::{OWN_ATTRIBUTE, Row};
-use okapifs_runtime::system::beneath::{Dir, PathError, by_descriptor};
-use okapifs_runtime::system::copy::{copy_rights, copy_times, is_allowed, xattr};
+use okapifs_runtime::system::beneath::{Dir, PathError};
+use okapifs_runtime::system::copy::{copy_rights, copy_times, is_allowed};
 
 /// Space in a quota may stay reserved for this long after a mount has used or freed it.
 pub(super) const QUOTA_DELAY: Duration = Duration::from_secs(5);
@@ -93,20 +90,26 @@ pub(super) fn copy_within_quota(
     deadline: Instant,
 ) -> Result<bool, PathError> {
     let mut present = present.filter(|is| is.links == 1);
+    // The free space does not show the quotas of users and groups. They could refuse the old group
+    // after an overwrite, or the copy after a removal.
+    let has_owner_quotas = to.number("", "user.okapifs.owner_quotas")? == Some(1);
+    let may_overwrite = |is: &&Stat| {
+        let keeps_owners =
+            is.uid == from.stat.uid && (is.gid == from.stat.gid || !has_owner_quotas);
+        is.is_file() && from.stat.is_file() && keeps_owners
+    };
     let mut attempt = || {
         let space = fstatvfs(to).map_err(to.error(name))?;
         if space.f_bavail * space.f_frsize + present.map_or(0, |is| is.stored) < from.stat.stored {
             return Err(Errno::DQUOT).map_err(to.error(name));
         }
-        if let Some(is) =
-            present.filter(|is| is.is_file() && from.stat.is_file() && is.uid == from.stat.uid)
-        {
+        if let Some(is) = present.filter(may_overwrite) {
             match overwrite_file(from, (to, name), is) {
                 Err(error) if is_in_use_or_read_only(&error) => {}
                 done => return done,
             }
         }
-        if present.is_some() && has_own_quota(to)? {
+        if present.is_some() && has_owner_quotas {
             return Err(Errno::DQUOT).map_err(to.error(name));
         }
         if present.take().is_some() {
@@ -122,20 +125,6 @@ pub(super) fn copy_within_quota(
             done => return done,
         }
     }
-}
-
-/// Returns true if a quota of the caller or of its groups applies in a directory. The free space does
-/// not show those, so a copy might not fit even after the present file is removed.
-fn has_own_quota(dir: &Dir) -> Result<bool, PathError> {
-    let rows: Vec<Row> = match xattr(&by_descriptor(dir), OWN_ATTRIBUTE.as_ref()) {
-        // The mount runs the previous release.
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::NODATA) => Vec::new(),
-        read => {
-            read.and_then(|rows| decode(&rows).map_err(io::Error::other)).map_err(dir.error(""))?
-        }
-    };
-    let volume = dir.number("", VOLUME)?;
-    Ok(rows.iter().any(|row| Some(row.volume.0) == volume))
 }
 
 /// Returns true if a file cannot be opened for writing, although it may still be replaced.

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use super::super::owner_usage::CountStage;
 use super::super::records::{Census, OwnerQuota, OwnerUsage};
 use super::super::txn::{get, last, scan};
-use super::super::{keys, owner_quota, owner_usage, usage};
+use super::super::{gates, keys, owner_quota, owner_usage, usage};
 use super::{lies_in, path, volume_of};
 use crate::store::{Read, StoreError};
+use okapifs_protocol::types::gates::User;
 use okapifs_protocol::types::{Ino, VolumeId};
 use okapifs_protocol::wire::quotas::{Account, Amount, Quota, Row};
 
@@ -40,14 +41,15 @@ pub(crate) fn count_progress(read: &dyn Read, volume: VolumeId) -> Result<Option
     })
 }
 
-/// Answers [`Request::List`](okapifs_protocol::wire::quotas::Request::List).
+/// Answers [`Request::List`](okapifs_protocol::wire::quotas::Request::List) for a directory, and for
+/// its volume if that is given.
 pub fn quota_rows(
     read: &dyn Read,
-    dir: Ino,
+    (dir, enclosing): (Ino, Option<VolumeId>),
     after: Option<(VolumeId, Account)>,
 ) -> Result<Vec<Row>, StoreError> {
     let (mut rows, mut bytes) = (Vec::new(), 0);
-    for (volume, path) in volumes_at(read, dir)? {
+    for (volume, path) in volumes_at(read, dir, enclosing)? {
         let from = match after {
             Some((last, _)) if volume < last => continue,
             Some((last, account)) if volume == last => account,
@@ -78,11 +80,16 @@ pub fn quota_rows(
 pub(crate) fn own_quota_rows(
     read: &dyn Read,
     dir: Ino,
-    accounts: &[Account],
+    user: &User,
 ) -> Result<Vec<Row>, StoreError> {
     let (mut rows, mut bytes, enclosing) = (Vec::new(), 0, volume_of(read, dir)?);
-    for (volume, path) in volumes_at(read, dir)? {
-        for &account in accounts {
+    let accounts = Vec::from_iter(user.groups.iter().flatten().map(|gid| Account::Group(*gid)));
+    let accounts = [&[Account::User(user.uid)], &accounts[..]].concat();
+    for (volume, path) in volumes_at(read, dir, enclosing)? {
+        if Some(volume) != enclosing && !gates::may_list_way(read, user, dir, volume.directory())? {
+            continue;
+        }
+        for &account in &accounts {
             let row = row(read, (volume, &path), account)?;
             let is_involved =
                 row.quota != Quota::default() || row.used.is_some_and(|used| used.files > 0);
@@ -115,10 +122,13 @@ fn row(
     })
 }
 
-/// Returns the volumes with quotas that contain `dir` or lie below it, in ascending order.
-fn volumes_at(read: &dyn Read, dir: Ino) -> Result<Vec<(VolumeId, String)>, StoreError> {
-    let (mut volumes, enclosing) = (Vec::new(), volume_of(read, dir)?);
-    let mut rest = keys::all::<OwnerQuota>();
+/// Returns the volumes with quotas that are `enclosing` or lie below `dir`, in ascending order.
+fn volumes_at(
+    read: &dyn Read,
+    dir: Ino,
+    enclosing: Option<VolumeId>,
+) -> Result<Vec<(VolumeId, String)>, StoreError> {
+    let (mut volumes, mut rest) = (Vec::new(), keys::all::<OwnerQuota>());
     while let Some(((volume, _), _)) = last(read, &rest)? {
         rest = rest.until(keys::account::<OwnerQuota>(volume, Account::EachUser));
         if let Some(path) = path(read, volume.directory())?

@@ -1,6 +1,7 @@
 //! Serves the quotas of users and groups: the requests of `okapifs quota`, the count of existing
 //! files, and the remainders that mounts get with their renewals.
 
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use super::Leadership;
 use crate::namespace::command::Action;
 use crate::namespace::query::{self, STEP_INODES_MAX};
 use okapifs_protocol::crypto::Identity;
+use okapifs_protocol::types::gates::User;
 use okapifs_protocol::types::level::OWNER_QUOTA_LEVEL;
 use okapifs_protocol::types::{Ino, SessionId, VolumeId};
 use okapifs_protocol::wire::admin;
@@ -15,9 +17,11 @@ use okapifs_protocol::wire::encode;
 use okapifs_protocol::wire::events::EventKind;
 use okapifs_protocol::wire::metadata::{Notice, Refusal};
 use okapifs_protocol::wire::queries::Query;
-use okapifs_protocol::wire::quotas::{ACCOUNTS_MAX, Amount, Remainders, Request, Response, Writer};
+use okapifs_protocol::wire::quotas::{Amount, Remainders, Request, Response, Writer};
 use okapifs_runtime::{knob, sometimes};
 
+/// A user sees the quotas of at most this many groups.
+const GROUPS_MAX: usize = 1024;
 /// How often the leader looks for the records of deleted volumes, and retries a failed step.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// An account that stays at its limit gets an event this often.
@@ -54,14 +58,18 @@ impl Leadership {
             }
             Request::List { dir, after } => {
                 check_visible(dir)?;
-                let rows = self.on_snapshot(move |read| query::quota_rows(read, dir, after));
+                // A client that sees only a part of a volume must not learn who uses the rest.
+                let mut enclosing = query::volume_of(&*self.store, dir)?;
+                enclosing.take_if(|volume| check_visible(volume.directory()).is_err());
+                let rows =
+                    self.on_snapshot(move |read| query::quota_rows(read, (dir, enclosing), after));
                 Response::Rows(rows.await?)
             }
-            Request::Own { dir, mut accounts } => {
+            Request::Own { dir, uid, mut groups } => {
                 check_visible(dir)?;
-                accounts.truncate(ACCOUNTS_MAX);
-                let rows =
-                    self.on_snapshot(move |read| query::own_quota_rows(read, dir, &accounts));
+                groups.truncate(GROUPS_MAX);
+                let user = User { uid, groups: Some(groups) };
+                let rows = self.on_snapshot(move |read| query::own_quota_rows(read, dir, &user));
                 Response::Rows(rows.await?)
             }
         };
@@ -125,7 +133,7 @@ impl Leadership {
                 return Ok(Amount::UNLIMITED);
             }
             let left = query::quota_left(&*self.store, writer.volume, writer.account)?;
-            if !writer.refused.fits_in(left) {
+            if !writer.refused.fits_in(left) || left.bytes.min(left.files) == 0 {
                 self.note_reached(writer, left)?;
             }
             Ok(left)
@@ -135,13 +143,13 @@ impl Leadership {
     }
 
     fn note_reached(&self, writer: &Writer, left: Amount) -> Result<(), Refusal> {
-        let &Writer { volume, account, refused } = writer;
+        let &Writer { volume, account, .. } = writer;
         let Some(path) = self.volume_path(volume)? else { return Ok(()) };
         let (now, mut state) = (self.clock.monotonic(), self.state.lock());
         state.quotas_reached.retain(|_, at| now < *at + EVENT_INTERVAL);
-        if !state.quotas_reached.contains_key(&(volume, account)) {
-            state.quotas_reached.insert((volume, account), now);
-            let unit = if refused.files > left.files { "files" } else { "bytes" };
+        if let Entry::Vacant(first) = state.quotas_reached.entry((volume, account)) {
+            first.insert(now);
+            let unit = if left.files == 0 { "files" } else { "bytes" };
             let text = format!(
                 "it has reached its quota of {unit}: delete files, or raise the limit with `okapifs quota set`"
             );

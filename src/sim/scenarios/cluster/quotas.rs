@@ -194,6 +194,32 @@ fn the_counters_go_with_the_last_limit_and_the_limits_with_their_volume() {
         files.unlink("v/file").await.and(files.rmdir("v").await).unwrap();
         sleep(Duration::from_secs(10)).await;
         assert_eq!(records(), 0);
-        assert_eq!(cluster.newest(|state| query::quota_rows(state, Ino::ROOT, None)).unwrap(), []);
+        assert_eq!(
+            cluster.newest(|state| query::quota_rows(state, (Ino::ROOT, None), None)).unwrap(),
+            []
+        );
+    });
+}
+
+#[test]
+fn a_small_file_can_be_rewritten_with_less_than_a_block_left() {
+    scenario(Shape::SMALL, async |cluster| {
+        let files = Files::on(cluster, 1);
+        let directory = files.mkdir("v").await.unwrap();
+        files.sync().await.unwrap();
+        let changes =
+            VolumeChanges { bytes_max: Some(Limit::AtMost(12)), ..VolumeChanges::default() };
+        cluster.admin.have_done(&Request::CreateVolume { directory, changes }).await.unwrap();
+        set(cluster, (Ino::ROOT, ROOT), [Some(12), None]).await;
+        for path in ["of-a-user", "v/of-a-volume"] {
+            files.fill(path, 12).await;
+            let (ino, size) = (files.stat(path).await.unwrap().ino, Some(0));
+            let empty = files.call(move |fs| async move {
+                fs.setattr(ino, SetAttr { size, ..SetAttr::default() }).await
+            });
+            empty.await.unwrap();
+            files.write_synced(path, b"short").await.unwrap();
+            assert_eq!(files.write(path, &[1; 13]).await, FULL);
+        }
     });
 }
