@@ -8,8 +8,8 @@
 use super::command::Outcome;
 use super::fail::Fail;
 use super::keys;
-use super::owner_usage::{self, CountStage, Difference};
-use super::records::OwnerQuota;
+use super::owner_usage::{self, Difference};
+use super::records::{CountStage, OwnerQuota};
 use super::txn::{Txn, exists, get, scan};
 use crate::store::{Batch, Read, StoreError};
 use okapifs_protocol::types::{Errno, Limit, VolumeId};

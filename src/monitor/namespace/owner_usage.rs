@@ -17,11 +17,9 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use bincode::{Decode, Encode};
-
 use super::keys;
 use super::owner_quota;
-use super::records::{Census, Inode, OwnerQuota, OwnerUsage, Record};
+use super::records::{Census, CountStage, Inode, OwnerQuota, OwnerUsage, Record};
 use super::txn::{Txn, exists, get, last, parse_key, scan, take};
 use crate::store::{Batch, Read, StoreError};
 use okapifs_protocol::types::{Ino, VolumeId, limits};
@@ -29,17 +27,6 @@ use okapifs_protocol::wire::quotas::{Account, Amount};
 
 /// The most inodes in one step. Each may add two counters.
 pub(crate) const STEP_INODES_MAX: u32 = limits::COMMAND_RECORDS_MAX as u32 / 4;
-
-/// Which inodes of a volume its counters include.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-pub enum CountStage {
-    /// Those below `next`. The cursor has `found` this many.
-    Counting { next: Ino, found: u64 },
-    /// All, and the limits apply.
-    Counted,
-    /// None. The counters are outdated, and are being deleted.
-    Clearing,
-}
 
 impl CountStage {
     pub(super) const START: Self = Self::Counting { next: Ino(0), found: 0 };

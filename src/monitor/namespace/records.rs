@@ -13,7 +13,6 @@ use smallvec::SmallVec;
 
 use super::command::Outcome;
 use super::courtesy::CourtesyTable;
-use super::owner_usage::CountStage;
 use crate::store::{Slice, StoreError};
 use okapifs_protocol::types::{
     Attr, ClientPolicy, ClusterId, DataVersion, Epoch, Errno, Extent, FileKind, Gate, Incarnation,
@@ -721,6 +720,17 @@ records! {
         /// The number.
         value: u64,
     }
+}
+
+/// Which inodes of a volume its counters include.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub enum CountStage {
+    /// Those below `next`. The cursor has `found` this many.
+    Counting { next: Ino, found: u64 },
+    /// All, and the limits apply.
+    Counted,
+    /// None. The counters are outdated, and are being deleted.
+    Clearing,
 }
 
 /// The place of a state in the history of a cluster, which forks with each recovery.

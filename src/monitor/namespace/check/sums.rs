@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use bincode::{Decode, Encode};
 
 use super::super::keys;
-use super::super::owner_usage::{self, CountStage, Share};
-use super::super::records::{Entry, Inode, OwnerUsage, Usage};
+use super::super::owner_usage::{self, Share};
+use super::super::records::{CountStage, Entry, Inode, OwnerUsage, Usage};
 use super::super::txn::{exists, get, scan};
 use crate::store::{Read, StoreError};
 use okapifs_protocol::types::{Extent, FileKind, Ino, VolumeId};

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::super::owner_usage::CountStage;
-use super::super::records::{Census, OwnerQuota, OwnerUsage};
+use super::super::records::{Census, CountStage, OwnerQuota, OwnerUsage};
 use super::super::txn::{get, last, scan};
 use super::super::{gates, keys, owner_quota, owner_usage, usage};
 use super::{lies_in, path, volume_of};
