@@ -202,8 +202,9 @@ fn schedule(
             Some(node) => reschedule(node, is_replaced, Some(&entry)).map(|_| "the agent")?,
             None => "this machine has no agent, so this command",
         };
-        let time = at.map(|at| format!(", at {at}")).unwrap_or_default();
-        print::note(format_args!("{by} repeats this every {}{time}", duration::exact(every_s)));
+        let period = if every_s == DAY_S { "day".to_owned() } else { duration::exact(every_s) };
+        let time = at.map(|at| format!(" at {at}")).unwrap_or_default();
+        print::note(format_args!("{by} repeats this every {period}{time}"));
         Ok(())
     };
     let (job, began) = (Job { accepted: &accepted, ..job }, (Instant::now(), now()));

@@ -108,6 +108,7 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     let cluster = find::cluster_of(&job.source, job.cluster)?;
     let record = Record::new(&cluster, job, earlier.as_ref())?;
     refusals::check_places(job, &tree)?;
+    refusals::check_not_restoring(job)?;
     let previous = earlier.as_ref().map(|state| state.excluded.clone()).unwrap_or_default();
     let excluded = Exclusions::of_run(job, &tree.dir, &previous)?;
     let destination = match existing {
@@ -180,11 +181,14 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// Closes the mirror's top directory if only the directories above the source keep other users out.
+/// Records whether only the directories above the source keep other users out, and then closes the
+/// mirror's top directory unless those above it do the same.
 fn keep_private(job: &Job<'_>, destination: &Destination<'_>) -> anyhow::Result<()> {
     let mode = job.source.metadata()?.mode() & 0o7777;
-    if mode & 0o011 != 0 && !is_reachable(&job.source)? && is_reachable(&job.destination)? {
-        destination.keep_top_private(mode)?;
+    let is_private = mode & 0o011 != 0 && !is_reachable(&job.source)?;
+    destination.save_private_mode(is_private.then_some(mode))?;
+    if is_private && is_reachable(&job.destination)? {
+        destination.keep_top_private()?;
         print::note(format_args!(
             "{} gets mode 700 instead of {mode:o}, because the source is in a private directory; {HOME}/mode has the original mode",
             quoted(&job.destination)

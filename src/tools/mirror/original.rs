@@ -9,6 +9,9 @@ use rustix::fs::OFlags;
 
 use okapifs_runtime::system::beneath::{Dir, PathError};
 
+/// The attribute of a directory whose restore has not finished. It names the mirror and its base.
+pub(super) const MARK: &str = "trusted.restoring-okapifs-mirror";
+
 #[derive(Clone, Copy)]
 pub(super) struct Original<'a> {
     pub(super) dir: &'a Dir,
@@ -34,6 +37,14 @@ impl Original<'_> {
 
     pub(super) fn read_link(self) -> Result<PathBuf, PathError> {
         self.dir.read_link(self.path)
+    }
+
+    /// Refuses a directory that is half restored, because it would replace the files of its own
+    /// backup.
+    pub(super) fn check_not_restoring(self) -> Result<(), PathError> {
+        let why = "a restore into it has not finished: repeat that `okapifs mirror --restore`";
+        let mark = self.dir.attribute(self.path, MARK)?;
+        mark.map_or(Ok(()), |_| Err(self.error(io::Error::other(why))))
     }
 
     pub(super) fn names(self) -> Result<Vec<OsString>, PathError> {

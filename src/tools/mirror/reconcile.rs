@@ -153,6 +153,7 @@ impl<'a, 'b> Reconciler<'a, 'b> {
     fn enter(&self, path: &Path) -> Result<(Vec<OsString>, Vec<OsString>), PathError> {
         let Files { destination, ledger, tally, .. } = &self.files;
         let is_top = path.as_os_str().is_empty();
+        self.source.at(path)?.check_not_restoring()?;
         if ledger.ensure_dir(path)? {
             if !is_top
                 && let Some(resident) = destination.resident(path)

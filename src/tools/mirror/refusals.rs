@@ -8,6 +8,7 @@ use anyhow::{Context, bail, ensure};
 
 use super::destination::{HOME, is_content, peek};
 use super::job::Job;
+use super::original::Original;
 use super::state::Origin;
 use super::trouble::Trouble;
 use crate::survey::Tree;
@@ -39,6 +40,15 @@ pub(super) fn check_places(job: &Job<'_>, tree: &Tree) -> anyhow::Result<()> {
         nearest.path_of("") != job.destination || !contains(&nearest, &tree.dir)?,
         "{source} is inside {destination}: choose another destination"
     );
+    Ok(())
+}
+
+/// Refuses a source that is a part of an unfinished restore.
+pub(super) fn check_not_restoring(job: &Job<'_>) -> anyhow::Result<()> {
+    for dir in job.source.canonicalize()?.ancestors() {
+        let checked = Original { dir: &Dir::open(dir)?, path: Path::new("") }.check_not_restoring();
+        checked.map_err(|error| Trouble::Source.with(error.to_string()))?;
+    }
     Ok(())
 }
 

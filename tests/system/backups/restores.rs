@@ -145,7 +145,7 @@ pub(super) fn a_restore_needs_only_a_readable_mirror() {
         .output()
         .expect("run");
     assert_eq!(shell(&disk.at, "ls"), "lost+found\n");
-    assert!(mirror(&disk.at, &cluster.mnt().join("early"), RESTORE).contains("did not finish"));
+    mirror_fails(&disk.at, &cluster.mnt().join("early"), RESTORE, "did not finish");
     assert_eq!(shell(&cluster.mnt(), "cat early/*/file"), "b\na\n");
 
     // A path that fails keeps the directory closed, until the user gives that path up.
@@ -162,4 +162,57 @@ pub(super) fn a_restore_needs_only_a_readable_mirror() {
     assert_eq!(shell(&restored, "stat -c %a .; cat a/file"), "700\nb\n");
     success(&mut mirror_command(&disk.at, &restored, &["--restore", "--exclude", "a/covered"]));
     assert_eq!(rsync_changes(&source, &restored, &["--exclude=/a/covered"]), "");
+}
+
+pub(super) fn an_unfinished_restore_does_not_replace_a_backup() {
+    need(&["strace"]);
+    let cluster = Cluster::new(3, 2, 1);
+    let script = format!("{OKAPIFS} volume create home; mkdir home/a; seq 9 | tee home/a/1 home/2");
+    let (source, whole) = prepare(&cluster, &script);
+    let (home, copy) = (source.join("home"), cluster.scratch().join("home"));
+    mirror(&source, &whole, &[]);
+    mirror(&home, &copy, &[]);
+    shell(&home, "rm -r *");
+    let killed = killed_at(&mirror_command(&copy, &home, RESTORE), "utimensat", 1).output();
+    assert!(text(&killed.expect("run")).contains("replace the present ones"));
+
+    mirror_fails(&home, &copy, &[], "has not finished");
+    mirror_fails(&source, &whole, &[], "has not finished");
+    assert_eq!(rsync_changes(&copy, &whole.join("home"), &["--omit-dir-times"]), "");
+    mirror(&copy, &home, RESTORE);
+    assert_eq!(shell(&home, "cat a/1 2 | wc -l"), "18\n");
+    mirror(&source, &whole, &[]);
+    assert_mirrored(&source, &whole);
+}
+
+pub(super) fn a_restore_keeps_private_files_private() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (source, disk) = prepare(&cluster, "mkdir -m 700 alice; mkdir -m 755 alice/thesis");
+    let (thesis, copy) = (source.join("alice/thesis"), disk.join("thesis"));
+    shell(cluster.scratch(), &format!("mkdir -m 700 {}", disk.display()));
+    let restored_mode = |to: &str| {
+        mirror(&copy, &source.join(to), RESTORE);
+        shell(&source, &format!("stat -c %a {to}"))
+    };
+    mirror(&thesis, &copy, &[]);
+    assert_eq!([restored_mode("a"), restored_mode("alice/b")], ["700\n", "755\n"]);
+    shell(&source, "chmod 755 alice");
+    mirror(&thesis, &copy, &[]);
+    assert_eq!(restored_mode("c"), "755\n");
+    // The previous release recorded neither volumes nor modes.
+    shell(&copy.join(HOME), "rm volumes");
+    assert_eq!(restored_mode("d"), "700\n");
+}
+
+pub(super) fn a_restore_leaves_no_half_of_an_excluded_directory() {
+    need(&["strace"]);
+    let cluster = Cluster::new(3, 2, 1);
+    let (source, copy) = prepare(&cluster, "mkdir big; seq 9 > big/file");
+    let (restored, flags) = (cluster.mnt().join("restored"), ["--restore", "--exclude", "big"]);
+    mirror(&source, &copy, &[]);
+    killed_at(&mirror_command(&copy, &restored, RESTORE), "utimensat", 1).output().expect("run");
+    mirror_fails(&copy, &restored, &flags, "has restored a part of it");
+    shell(&restored, "rm -r big");
+    mirror(&copy, &restored, &flags);
+    assert_eq!(shell(&restored, "ls"), "");
 }

@@ -77,9 +77,16 @@ impl Destination<'_> {
         self.set_mode(&copy, mode & 0o700).map_err(self.root.error(path))
     }
 
-    /// Leaves the top directory to its owner alone, and records the source's mode for a restore.
-    pub(in crate::mirror) fn keep_top_private(&self, mode: u32) -> Result<(), PathError> {
-        self.home.replace("mode", format!("{mode:o}\n").as_bytes())?;
+    /// Records for a restore that the source is in a private directory, and which mode it has.
+    pub(in crate::mirror) fn save_private_mode(&self, mode: Option<u32>) -> Result<(), PathError> {
+        match mode {
+            Some(mode) => self.home.replace("mode", format!("{mode:o}\n").as_bytes()),
+            None => self.home.remove("mode"),
+        }
+    }
+
+    /// Leaves the top directory to its owner alone.
+    pub(in crate::mirror) fn keep_top_private(&self) -> Result<(), PathError> {
         let top = self.root.metadata("")?;
         self.private_top.get_or_init(|| (top.dev(), top.ino()));
         self.close(Path::new(""))

@@ -6,7 +6,7 @@
 //!                 suspects      more trees in doubt: NUL, `t` (times) or `c` (content), path, NUL
 //!                 volumes       see `layout`
 //!                 abilities     the result of the last probe; its second byte is `1` if modes are kept
-//!                 mode          the source's mode in octal, if the top directory is more private
+//!                 mode          the source's mode in octal, if it is in a private directory
 //!                 complete      was created at the end of the last complete run
 //!                 new/          copies that are not finished yet, see `staging`
 //!                 moving/       files that are being renamed, see `moves`
@@ -168,8 +168,8 @@ impl Home {
         }
     }
 
-    pub(super) fn clear_suspects(&self) -> Result<(), PathError> {
-        if_missing(self.dir.remove("suspects".as_ref(), false)).map(drop)
+    pub(super) fn remove(&self, name: &str) -> Result<(), PathError> {
+        if_missing(self.dir.remove(name.as_ref(), false)).map(drop)
     }
 }
 

@@ -146,7 +146,7 @@ impl<'a> Destination<'a> {
             if self.home.read("abilities")?.as_ref() != Some(&abilities) {
                 self.home.replace("abilities", &abilities)?;
             }
-            self.home.clear_suspects()?;
+            self.home.remove("suspects")?;
             calls::sync_dir(&self.root)
         };
         saved().map_err(|error| cannot_use(&self.root.path_of(""), error.into()))

@@ -56,10 +56,9 @@ impl Reader {
         Ok(read(&self.home, "abilities")?.is_none_or(|flags| flags.get(1) == Some(&b'1')))
     }
 
-    /// Returns the source's mode, if the top directory was made more private.
-    pub(in crate::mirror) fn original_mode(&self) -> Result<Option<u32>, PathError> {
-        let is_private = self.root.metadata("")?.mode() & 0o077 == 0;
-        let file = read(&self.home, "mode")?.filter(|_| is_private);
+    /// Returns the source's mode, if the source was in a private directory.
+    pub(in crate::mirror) fn private_mode(&self) -> Result<Option<u32>, PathError> {
+        let file = read(&self.home, "mode")?;
         Ok(file.and_then(|it| u32::from_str_radix(str::from_utf8(&it).ok()?.trim(), 8).ok()))
     }
 

@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use crate::mirror::destination::{copy_content, is_of_the_disk};
 use crate::mirror::exclusions::Exclusions;
 use crate::mirror::files::LARGE_BYTES;
-use crate::mirror::original::Original;
+use crate::mirror::original::{MARK, Original};
 use crate::mirror::report::{Loss, Progress, Report, Tally};
 use okapifs_protocol::types::acl::{ACCESS_ACL, is_acl};
 use okapifs_protocol::wire::admin::counted;
@@ -30,9 +30,6 @@ use okapifs_runtime::system::beneath::{Dir, PathError, by_descriptor, if_missing
 use okapifs_runtime::system::copy::{copy_times, is_allowed, set_mode, xattr_names, xattrs};
 use okapifs_runtime::system::side_by_side::{each_side_by_side, side_by_side};
 use okapifs_text::print;
-
-/// The attribute of a directory whose restore has not finished. It names the mirror and its base.
-pub(super) const MARK: &str = "trusted.restoring-okapifs-mirror";
 
 /// The size of a mirror.
 #[derive(Clone, Copy, Default)]

@@ -21,11 +21,12 @@ use std::path::PathBuf;
 use anyhow::{Context, anyhow, bail, ensure};
 use rustix::fs::{OFlags, XattrFlags, fremovexattr, fsetxattr};
 
-use self::files::{Copier, MARK};
+use self::files::Copier;
 use self::volumes::Volumes;
 use super::destination::{Destination, HOME, Reader};
 use super::exclusions::Exclusions;
 use super::layout::Layout;
+use super::original::MARK;
 use super::report::{Progress, Report};
 use super::state::State;
 use super::{moves, refusals};
@@ -64,9 +65,15 @@ impl Restore<'_> {
         let is_begun = nearest == self.directory && self.check_place(&tree.dir, &mark)?;
         let excluded = Exclusions::parse(self.exclude, &self.mirror)?;
         excluded.check_exist(&mirror.root)?;
+        if let Some(path) = excluded.0.iter().find(|it| is_begun && tree.dir.handle(it).is_ok()) {
+            bail!(
+                "{} is excluded, but an earlier attempt has restored a part of it: remove it or move it away, and repeat the command",
+                quoted(&self.directory.join(path))
+            );
+        }
         let excluded = mirror.with_foreign_names(excluded)?;
 
-        note_state(state.as_ref());
+        let gap = note_state(state.as_ref());
         let cluster = find::cluster_of(nearest, self.cluster)?;
         let layout = self.layout(&mirror, &excluded)?;
         let volumes = Volumes::plan(&cluster, layout, &tree, &self.directory)?;
@@ -103,7 +110,8 @@ impl Restore<'_> {
             files::finish_top(&mirror.root, &top, mode)?;
             Ok(fremovexattr(&top, MARK).map_err(top.error(""))?)
         };
-        report.error = finish().map_err(again).and_then(|()| sync(&top)).err();
+        let check = |gap| anyhow!("the restore has ended, but {gap}: check the restored files");
+        report.error = finish().map_err(again).and_then(|()| sync(&top)).err().or(gap.map(check));
         Ok(report)
     }
 
@@ -137,9 +145,9 @@ impl Restore<'_> {
     /// Returns the recorded volumes whose directories are restored.
     fn layout(&self, mirror: &Reader, excluded: &Exclusions) -> anyhow::Result<Layout> {
         let Some(file) = mirror.layout()? else {
-            print::note(
-                "an older okapifs made this mirror and recorded no volumes, so all directories are restored as plain ones: if files were encrypted, restore into an encrypted volume",
-            );
+            print::note(format_args!(
+                "the mirror has recorded no volumes, because an older okapifs made it or {HOME}/volumes is lost, so all directories are restored as plain ones: if files were encrypted, restore into an encrypted volume"
+            ));
             return Ok(Layout::default());
         };
         let mut layout = Layout::from_bytes(&file).with_context(|| {
@@ -165,15 +173,20 @@ impl Restore<'_> {
             ));
             return Ok(Some(0o700));
         }
-        match mirror.original_mode()? {
-            Some(mode) if refusals::is_reachable(&self.directory)? => {
-                print::note(format_args!(
-                    "{shown} gets mode 700 instead of {mode:o}, because the original was in a private directory"
-                ));
-                Ok(None)
-            }
-            mode => Ok(mode),
+        let (recorded, top) = (mirror.private_mode()?, mirror.root.metadata("")?.mode() & 0o7777);
+        // An older mirror does not say whether its source was private, so its own place decides.
+        let was_private = recorded.is_some()
+            || top & 0o011 != 0
+                && mirror.layout()?.is_none()
+                && !refusals::is_reachable(&self.mirror)?;
+        if was_private && refusals::is_reachable(&self.directory)? {
+            print::note(format_args!(
+                "{shown} gets mode 700 instead of {:o}, because the files were in a private directory",
+                recorded.unwrap_or(top)
+            ));
+            return Ok(Some(0o700));
         }
+        Ok(recorded.filter(|_| top & 0o077 == 0))
     }
 
     /// Creates, locks, marks and closes the directory. Also returns whether it had the mark already.
@@ -206,20 +219,25 @@ impl Restore<'_> {
     }
 }
 
-/// Says how old and how complete the copy is.
-fn note_state(state: Option<&State>) {
-    print::note(match state.map(|state| (state.copied, state.doubts.0.is_empty())) {
-        Some((Some(copied), true)) => format!("restoring the copy of {}", when::printed(copied)),
-        Some((Some(copied), false)) => format!(
+/// Says how old the copy is. Returns why it may be incomplete.
+fn note_state(state: Option<&State>) -> Option<String> {
+    let gap = match state.map(|state| (state.copied, state.doubts.0.is_empty())) {
+        Some((Some(copied), true)) => {
+            print::note(format_args!("restoring the copy of {}", when::printed(copied)));
+            None
+        }
+        Some((Some(copied), false)) => Some(format!(
             "the mirror's last run did not finish, so some files are as old as {}, and some may be more private than their originals",
             when::printed(copied)
-        ),
-        Some((None, _)) => "the mirror was never complete, so files may be missing".to_owned(),
-        None => "the mirror's state is damaged, so the copy may be incomplete".to_owned(),
-    });
+        )),
+        Some((None, _)) => Some("the mirror was never complete, so files may be missing".into()),
+        None => Some("the mirror's state is damaged, so the copy may be incomplete".into()),
+    };
+    gap.iter().for_each(print::note);
     if let Some(State { excluded, .. }) = state.filter(|it| !it.excluded.0.is_empty()) {
         print::note(format_args!("the mirror has left out {excluded}"));
     }
+    gap
 }
 
 fn sync(top: &Dir) -> anyhow::Result<()> {

@@ -82,8 +82,11 @@ impl<'a> Volumes<'a> {
             if level < OWNER_QUOTA_LEVEL && !std::mem::take(&mut settings.owner_quotas).is_empty() {
                 note(path, "the cluster needs an upgrade for the quotas of users and groups, so they are not set for".to_owned());
             }
-            let keeps_history = existing.filter(|_| path == Path::new(""));
-            for text in fit(settings, &map).into_iter().chain(spare(settings, keeps_history)) {
+            let existing = existing.filter(|_| path == Path::new(""));
+            if existing.is_some() {
+                note(path, "the mirror's stripe width, class, quota and history replace the present ones of".to_owned());
+            }
+            for text in fit(settings, &map).into_iter().chain(spare(settings, existing)) {
                 note(path, text);
             }
         }
