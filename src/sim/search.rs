@@ -72,7 +72,8 @@ fn random_plans_keep_every_promise() {
     };
     println!("shrinking the plan of seed {}", plan.seed);
     let (plan, outcome) = shrink(plan, outcome);
-    let json = serde_json::to_string(&plan).expect("it is plain data");
+    // An apostrophe would end the shell's quotes.
+    let json = serde_json::to_string(&plan).expect("it is plain data").replace('\'', r"\u0027");
     panic!(
         "the seeds {seeds:?} fail. The first, shrunk:\n{plan}{}\nTo repeat it, set {INPUT_VARIABLE}='{json}'",
         outcome.output

@@ -172,7 +172,12 @@ impl Fs {
             // there for other mounts to see.
             return Err(match errno {
                 Errno::Stale if attr.nlink == 0 => ChangeError::TryAgain,
-                Errno::Stale => Errno::Io.into(),
+                Errno::Stale => {
+                    log::error!(
+                        "inode {ino}: its creation fails with EIO, because another machine removed the file during the outage; try again"
+                    );
+                    Errno::Io.into()
+                }
                 errno => errno.into(),
             });
         }

@@ -149,7 +149,15 @@ impl<'a> Quota<'a> {
             let (attr, handle) = fs.create(user, dir, &own, 0o644, READ_WRITE).await?;
             Ok((attr.ino, handle))
         };
-        Some((self.call(mount, what, &[Errno::OverQuota], create).await?, name))
+        let (history, expected) = (&self.history, [[Errno::OverQuota, Errno::Io], GONE].concat());
+        let created = history.call(mount, what, &expected, create).await.1?;
+        // docs/reference/mount-failures.md: the file was removed while its creator was away.
+        let is_excused = !self.names.borrow().iter().any(|(_, other)| *other == name)
+            && !history.cluster.has_session(mount.first_session);
+        if created == Err(Errno::Io) && !is_excused {
+            history.fail(Checker::Errors, history.now(), "a creation has failed with EIO");
+        }
+        Some((created.ok()?, name))
     }
 
     /// Writes to an open file, and then makes one more call on it.
