@@ -176,7 +176,7 @@ async fn evict_files(mine: Arc<Shared>) -> Vec<Ino> {
     for files in all.chunks(PRUNED_MAX) {
         match prune(&mine, files).await {
             Ok(true) => count_step(&mine),
-            // An older kernel cannot tell which files it uses: see docs/reference/compatibility.md.
+            // An older kernel cannot tell which files it uses: see docs/reference/fuse.md.
             Ok(false) => return Vec::new(),
             Err(error) => log::debug!("the kernel's cache was not pruned: {error}"),
         }
@@ -260,7 +260,7 @@ pub(super) async fn release_unused(weak: Weak<Shared>) {
             match prune(&mine, files).await {
                 Ok(true) => {}
                 // On this older kernel, keep only the files that this mount has removed: see
-                // docs/reference/compatibility.md.
+                // docs/reference/fuse.md.
                 Ok(false) => {
                     let others = files.iter().filter(|ino| !mine.fs.was_removed_here(**ino));
                     others.for_each(|ino| mine.fs.forget(*ino));

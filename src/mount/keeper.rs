@@ -1,5 +1,18 @@
 //! The keeper: a small process that holds a mount's kernel connection open, and starts a new
-//! daemon on it when the daemon dies. `docs/internals/journal.md` has the rules.
+//! daemon on it when the daemon dies.
+//!
+//! Both processes hold the FUSE device, the run lock and the journal. Each starts the other again
+//! if it dies, from the same executable. The journal's [`Duty`] says what the keeper does when the
+//! daemon dies:
+//!
+//! | duty | begins when | the keeper |
+//! |---|---|---|
+//! | standby | the journal is created, or the daemon gives the mount up to its successor | leaves the connection alone, and mounts again if no process holds it |
+//! | serving | the daemon answers for the connection | starts a new daemon |
+//! | closing | the daemon is asked to end, or a new mount has replaced this one | aborts the connection and parks the journal |
+//! | closed | the daemon has saved or parked everything | aborts the connection |
+//!
+//! After five deaths without a completed restart, the keeper treats *serving* like *closing*.
 //!
 //! If no daemon can continue, the keeper aborts the connection. Closing it is not enough: a thread
 //! of the dead daemon may be invalidating a page that is being read, and keeps the device open

@@ -4,49 +4,78 @@ use std::fmt::Display;
 
 use okapifs_runtime::sim::run;
 
-/// The kinds of promises that a run can break.
+/// The promises that a run must keep.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Checker {
-    /// A read returned bytes or a size that the writes before it cannot explain.
+    /// Reads, sizes and modes are linearizable. A write that was synced, or read by another mount,
+    /// is never lost. Other writes are lost only with their whole mount or its session, and are
+    /// parked if the mount lives. A mount reads its own writes unless it has recorded a loss. A
+    /// replay overwrites nothing of other mounts, and applies nothing that was written under a lost
+    /// lock. A file in use outlives its name. A file that is replaced by a rename has all of its
+    /// old content or all of its new content.
     Content,
-    /// No order of the calls on a tree explains their answers.
+    /// Changes, lookups and listings are linearizable, also through the kernel's cache. No change
+    /// is applied twice. An unsaved change is lost only with its whole mount or its session. fsync
+    /// reports that loss, and the changes that were waiting fail. A crash or a replay keeps a
+    /// prefix of a directory's changes, and with `dirsync` all of its names. An operation that may
+    /// not be deferred is saved when it returns. The monitors store the attributes that a mount has
+    /// predicted, and file quotas hold.
     Names,
-    /// Two locks conflicted, a free lock was refused, a lock vanished without an error or outlived
-    /// its program, or a lock call overtook a deferred operation.
+    /// Two processes never hold conflicting locks, and two mounts never share the lock of a WAL
+    /// database. A free lock is granted, and `F_GETLK` finds a held one. No lock vanishes without
+    /// an error, or survives a conflicting grant or its program's exit. A lock call saves the
+    /// deferred operations before it.
     Locks,
-    /// A snapshot did not show the file as it was, or changed afterwards.
+    /// A named snapshot contains all earlier writes and modes, and never changes, even after the
+    /// janitor has rewritten its data. A `chmod` closes the file's old versions at once. Nested
+    /// volumes are at one moment, and history survives wrong dates and tight monitors.
     Snapshots,
-    /// A change of a claim's old holder landed after a new one had started, or a synced one is
-    /// lost.
+    /// No change of a claim's old holder lands after a new one has started, and none that it has
+    /// synced is lost.
     Holds,
-    /// The change feed lost, repeated or reordered a change without a gap, or revealed too much.
+    /// A watcher gets every change once and in order, or is told of the gap. It gets no ciphertext,
+    /// and no name from outside its directory.
     Feed,
-    /// A call failed or a change was lost without a documented reason, or a loss went unreported.
+    /// A call fails with EIO only after a lost session that has cost a change or a lock, or after
+    /// 30 s without enough shards. A change of names that has waited for a replay fails if the
+    /// replay has lost anything. If the programs avoid conflicts, an outage costs no lock and no
+    /// change. `okapifs sync` reports a lost name.
     Errors,
-    /// A single fault, or a stop that the cluster had allowed, delayed a call for longer than the manual says.
+    /// When one machine or link fails at a time, and no mount fails, every call returns within 4 s.
+    /// When a mount that only reads fails, calls on the others return within 3.5 s, or 4.5 s if the
+    /// leader fails with it.
     Latency,
-    /// The cluster did not make progress after all faults were healed.
+    /// All calls return within 60 s after the last fault, and full redundancy returns.
     Liveness,
-    /// A shard that a stripe names would not survive a power cut, a rewrite has lowered parity, or
-    /// `status` claims too much or does not explain a stuck rebuild.
+    /// `status` counts every stripe that lacks parity or has a shard on a server that is not up.
+    /// When it reports full redundancy, every shard would survive a power cut. Each monitor's
+    /// counts of shards agree with a walk over its state. No rewrite lowers parity. A shard on a
+    /// dead or drained server is rebuilt within two minutes of becoming due, or `status` says why
+    /// not.
     Redundancy,
-    /// Data has moved up to a fast server, moving does not end, or a fast server stays too full or
-    /// has a metadata backup.
+    /// No data moves up to a fast server, and none of them has a metadata backup. All moving ends,
+    /// even while servers are full. Once the main servers have space, each fast server is at most
+    /// 80 % full.
     Tiers,
-    /// A passing shortage has dropped history or failed a write, a mirror could not run, or the way
-    /// out of a shortage or a loss does not work.
+    /// History gives way only for a real shortage or a waiting writer, and only while that helps.
+    /// No command or reboot causes ENOSPC. A mirror gets its snapshot within 30 s, and keeps it.
+    /// Deleting half of the data ends ENOSPC within two minutes. Deleting the files and snapshots
+    /// that `check` lists ends the error about lost data.
     Space,
-    /// A monitor applied a Raft entry that was not durable on a majority of the voters.
+    /// Every Raft entry is on the synced part of a majority of the voters' disks before any monitor
+    /// applies it.
     Durability,
-    /// The monitors' states differ, or contradict themselves.
+    /// The monitors end with the same state, and it passes the consistency check. The usage of each
+    /// user and group always equals a recount.
     State,
-    /// A monitor's disk has the plaintext of an encrypted name.
+    /// No monitor's log has the plaintext of an encrypted name, link target or attribute.
     Secrets,
-    /// A mount's journal differs from its live state, so a crash would lose or revive something.
+    /// An idle mount's journal matches its live state, except for the FUSE adapter's tables.
     Journal,
-    /// Something is still allocated after all files were removed.
+    /// After all files and snapshots are removed, no stripe or shard is left. An idle mount has no
+    /// lock delegation and no reserved inodes. An unmount leaves no courtesy record.
     Leaks,
-    /// A process panicked, or exited although its disk works.
+    /// No process panics, and none exits unless its disk has failed.
     Crash,
 }
 

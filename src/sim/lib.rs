@@ -12,7 +12,7 @@
 //!
 //! The machines are in [`okapifs_runtime::sim`]. Only fjall ([`store`]), the agent and the [`kernel`]
 //! are replaced. `CONTRIBUTING.md` explains how to run seeds and read a failure, and
-//! `docs/internals/reliability.md` lists what the simulator checks and what it cannot see.
+//! `docs/internals/reliability.md` lists the faults, and what the simulator cannot see.
 
 #![cfg(test)]
 #![allow(clippy::print_stdout, reason = "a run reports to the process that started it")]

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::{collect, none};
 
 /// The limit on the words in all Markdown files below `docs/`. `CONTRIBUTING.md` states it too.
-const WORDS_MAX: usize = 52_000;
+const WORDS_MAX: usize = 49_000;
 
 /// Returns each page's path in the repository, and its text.
 pub(super) fn pages() -> Vec<(String, String)> {

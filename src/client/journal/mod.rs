@@ -1,8 +1,18 @@
 //! The journal: the state that a mount's next process needs, kept in shared memory.
 //!
-//! `docs/internals/journal.md` has the rules. Each part of the client and of the FUSE adapter
-//! defines its own [`Row`] types, and records a change before any program or monitor can learn of
-//! it.
+//! Each part of the client and of the FUSE adapter defines its own [`Row`] types, and records a
+//! change before any program or monitor can learn of it. One atomic store publishes an update of
+//! any number of rows. If the table overflows, it is marked as incomplete and is never used for a
+//! restart. Keys and tickets never enter it.
+//!
+//! * Unsaved data is a copy of the latest content of each uncommitted block, with the file's base
+//!   version. It is not a log of writes, so the write buffer's limit also limits the journal. A
+//!   block leaves after its commit, or after its loss has been recorded.
+//! * A patch is a written-back page that waits for its merge, together with its old content.
+//! * A mutation is recorded with its slot before it is sent. One update then frees the slot and
+//!   applies the reply to all other rows.
+//! * A receipt says that one step of a kernel request has taken effect, or has consumed an error.
+//! * A handle has the number of the request that opened it, so a repeated `open` finds it.
 //!
 //! | file | job |
 //! |---|---|

@@ -3,6 +3,10 @@
 //! A [`Call`] runs with its request's number in a task-local variable. Each effect leaves a
 //! [`Receipt`] under that number, and a request that the kernel has resent skips the steps that
 //! have one. The receipts are removed when the `Call` is dropped, which must be after the reply.
+//!
+//! Crashes cannot loop. A request that was running during two deaths runs alone for a quarter of a
+//! second. It fails with EIO if the daemon dies meanwhile, or after ten deaths unless it waits for
+//! a lock.
 
 use std::collections::BTreeSet;
 use std::pin::pin;

@@ -1,5 +1,24 @@
 //! Loads the state that an earlier process has left in the journal, and prepares its replay.
-//! `docs/internals/journal.md` lists the steps.
+//!
+//! 1. The keeper waits until no thread of the dead daemon can read a request. It does not wait for
+//!    the process to exit, because a thread that is stuck in a notification ends only when the next
+//!    daemon answers a read.
+//! 2. The new daemon restores its tables without the cluster, and asks the kernel to resend all
+//!    unanswered requests. Those wait in their order of arrival.
+//! 3. It attaches to the same session as after a failover, once the kernel's names and attributes
+//!    have expired. It inherits no shared lease, and pins all files that the kernel uses.
+//! 4. It sends `Cancel` in the slot of each unanswered mutation. The monitors return the stored
+//!    reply if they have applied the mutation, and otherwise never apply it. A truncation or a hole
+//!    punch is sent again instead, because it may have been applied in part. A chained truncation
+//!    is never partial, so it is cancelled.
+//! 5. It sets the unsaved data aside, returns all lock delegations, releases the locks of closed
+//!    files and of unanswered waits, and lets the requests in. Changes still wait, as in any
+//!    replay.
+//! 6. It sends the deferred operations. `TakeOver` then releases the ID ranges, the reserved
+//!    inodes, the old pins, and all grants except those with unsaved data.
+//! 7. The usual replay makes the data dirty again. The grants were held without a gap, so it checks
+//!    neither versions nor locks. If the session has ended, the rules for a lost session apply
+//!    instead.
 //!
 //! If a daemon dies while it replays deferred operations one by one, the next daemon continues. It
 //! reports them as lost instead if the replay had lost something, or if their session had not

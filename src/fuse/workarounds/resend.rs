@@ -3,6 +3,9 @@
 //! From Linux 6.9 on, the kernel sends them again. An older kernel cannot even list them, so every
 //! number that may be outstanding is answered with EIO.
 //!
+//! That kernel truncates a file to its cached size after a failed direct write, which could cut off
+//! another machine's appends. So `ftruncate` fails for the next two seconds.
+//!
 //! Delete the EIO replies when the oldest supported kernel is 6.9. The wait for threads can go when
 //! the kernel resends only after the readers of a dead process have exited.
 

@@ -7,10 +7,10 @@
 //! | An open, unlinked file does not survive a lost session. | `mount-failures.md` | [`survives_removal`] |
 //! | A removed symbolic link cannot be read through O_PATH. | `posix.md` | [`survives_removal`] |
 //! | A removed directory loses its extended attributes, which permission checks need. | `posix.md` | [`survives_removal`] |
-//! | An O_PATH file that another mount removes needs Linux 6.18, and the same leader. | `compatibility.md` | [`survives_removal`] |
-//! | Creating a name can give ESTALE if another mount has moved a directory there. | `coherence.md` | [`Call::created`](super::calls::Call::created) names get a `stat` first, if they are directories. |
+//! | An O_PATH file that another mount removes needs Linux 6.18, and the same leader. | `fuse.md` | [`survives_removal`] |
+//! | Creating a name can give ESTALE if another mount has moved a directory there. | `fuse.md` | [`Call::created`](super::calls::Call::created) names get a `stat` first, if they are directories. |
 //! | A call that is in progress during three crashes can fail. | `mount-failures.md` | All calls end between two faults. |
-//! | Calls that race with another mount's can fail, or see old attributes. | `coherence.md` | A tree has one call at a time, and the `shared` phases avoid those cases. |
+//! | Calls that race with another mount's can fail, or see old attributes. | `fuse.md` | A tree has one call at a time, and the `shared` phases avoid those cases. |
 //! | Times follow the cluster's clock. | `posix.md` | They are not compared. |
 //! | A mapped page that outlives its lease may be parked, and the next sync fails. | `coherence.md` | Only the [`mappers`](super::mappers) have dirty pages during faults, and they accept that error. |
 
