@@ -17,6 +17,7 @@ const QUERIES: &[(Growth, &str)] = &[
     (Constant, "about"),
     (Constant, "status"),
     (Constant, "volumes"),
+    (Constant, "quotas"),
     (Constant, "events"),
     (Constant, "who"),
     (Constant, "top"),

@@ -106,8 +106,10 @@ fn a_removal_does_not_scan_for_the_extents_that_it_has_just_kept() {
     apply(&counting, world.log.last().unwrap()).unwrap();
     let scans = counting.scans.into_inner();
     let others = Vec::from_iter(scans.iter().filter(|from| !from.starts_with(b"N")));
-    // Apart from the snapshots, it looks only for the versions of the inode.
-    assert!(matches!(others[..], [from] if from.starts_with(b"H/I/")), "{scans:?}");
+    // Apart from the snapshots, it looks only for volumes with users' quotas, which are in memory,
+    // and for the versions of the inode.
+    let [quotas, versions] = others[..] else { panic!("{scans:?}") };
+    assert!(quotas[..] == *b"UC/" && versions.starts_with(b"H/I/"), "{scans:?}");
 }
 
 #[test]
