@@ -161,7 +161,7 @@ pub(super) fn step(txn: &mut Txn<'_>, volume: VolumeId, size: u32) -> Result<(),
     }
 }
 
-/// Inodes are sorted by number only, so the cursor also passes those of all other volumes.
+/// Inodes are sorted by number only, so the cursor also passes the inodes of other volumes.
 fn count(
     txn: &mut Txn<'_>,
     volume: VolumeId,

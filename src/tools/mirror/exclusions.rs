@@ -40,8 +40,8 @@ impl Exclusions {
         paths.iter().map(relative).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Returns the exclusions of a run: those that were typed, or else those of the schedule, or
-    /// else those of the previous run.
+    /// Returns the exclusions of a run. The command line overrides the schedule, which overrides the
+    /// previous run.
     pub(super) fn of_run(job: &Job<'_>, source: &Dir, earlier: &Self) -> anyhow::Result<Self> {
         let scheduled = job.scheduled_exclude.map(|paths| Self::parse(paths, &job.source));
         let chosen = match job.exclude {

@@ -41,7 +41,7 @@ impl Series {
     }
 }
 
-/// An existing directory, with those of its snapshots that have been entered.
+/// An existing directory, and the snapshots of it that the search has entered.
 struct Entrance {
     series: Arc<Series>,
     dir: Arc<Dir>,
