@@ -36,7 +36,6 @@ mod mirror;
 mod monitor;
 mod mount;
 mod mount_guard;
-mod mount_sentinel;
 mod notify;
 mod options;
 mod parked;
@@ -151,8 +150,9 @@ enum Command {
     LentServer(lent_server::Arguments),
     #[command(hide = true)]
     MountGuard(mount_guard::Arguments),
+    /// Make sync(2) wait until a mount has saved its changes. Mounts start this command.
     #[command(hide = true)]
-    MountSentinel(mount_sentinel::Arguments),
+    MountSentinel,
     #[command(hide = true)]
     Janitor(janitor::Arguments),
     Shard(shard::Arguments),
@@ -169,7 +169,7 @@ impl Command {
             Self::Server(command) => command.is_daemon(),
             Self::Mount(_)
             | Self::MountGuard(_)
-            | Self::MountSentinel(_)
+            | Self::MountSentinel
             | Self::Agent(_)
             | Self::Plugin(_)
             | Self::Csi(_)
@@ -253,7 +253,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Server(command) => server::run(&command, cluster),
         Command::Mount(arguments) => mount::run(&arguments, cluster),
         Command::Umount(arguments) => umount::run(&arguments),
-        Command::MountSentinel(arguments) => mount_sentinel::run(arguments),
+        Command::MountSentinel => okapifs_mount::sentinel::run_helper(),
         Command::MountGuard(arguments) => mount_guard::run(arguments),
         Command::Janitor(arguments) => janitor::run(&arguments),
         Command::Shard(arguments) => return shard::run(&arguments),

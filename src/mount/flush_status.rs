@@ -7,8 +7,10 @@
 //! process.
 //!
 //! The kernel reuses a device number at once, while the daemon of the unmounted filesystem may
-//! still be flushing. The new daemon then adds a higher generation to the name, as in `0:52+1`, and
-//! `umount` connects to the highest one.
+//! still be flushing. So the name also has a generation, and `umount` connects to the highest one.
+//! That may be another filesystem's daemon while this one restarts, or once this one is unmounted.
+//! The sentinel outlives both events, so it selects its daemon by the journal, whose inode number
+//! ends the name: `0:52+1/4711`. The previous release omits the journal, and a generation of zero.
 //!
 //! ```text
 //!   umount                               the mount's daemon
@@ -26,6 +28,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Write};
+use std::os::fd::BorrowedFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::sync::Arc;
@@ -88,9 +91,11 @@ impl FlushReporter {
     /// Answers from now on for the filesystem with that device number, `MAJOR:MINOR`. The mount
     /// works without this, so a failure is only logged. Must run in a tokio runtime.
     pub(crate) fn listen(device: &str, fs: &Arc<Fs>, lender: Lender) -> Option<Self> {
+        let journal = fs.journal().descriptor().map_or(Ok(0), journal_number);
+        let bound = journal.and_then(|journal| bind(device, journal));
         let ((stage, told), fs) = (watch::channel(Stage::Mounted), Arc::clone(fs));
         let answer = move |asker| answer(asker, Arc::clone(&fs), lender.clone(), told.clone());
-        let listening = bind(device).and_then(|listener| Responder::on(listener, answer));
+        let listening = bound.and_then(|listener| Responder::on(listener, answer));
         let warn =
             |error| log::warn!("umount will not be able to wait until all data is saved: {error}");
         Some(Self { stage, listening: listening.map_err(warn).ok()? })
@@ -179,8 +184,17 @@ pub struct FlushWaiter(UnixStream);
 impl FlushWaiter {
     /// Connects to the daemon of the filesystem with this device number.
     pub fn find(device: &str) -> io::Result<Self> {
-        let mut generations = generations(device)?.into_iter().rev();
-        let newest = generations.find_map(|number| Self::connect(&name(device, number)).ok());
+        Self::newest(|socket| socket.device == device)
+    }
+
+    /// Connects to the daemon whose journal has this [number](journal_number).
+    pub(super) fn of_journal(journal: u64) -> io::Result<Self> {
+        Self::newest(|socket| socket.journal == journal)
+    }
+
+    fn newest(is_wanted: impl Fn(&Socket) -> bool) -> io::Result<Self> {
+        let mut wanted = sockets()?.into_iter().rev().filter(is_wanted);
+        let newest = wanted.find_map(|socket| Self::connect(&socket.name).ok());
         newest.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))
     }
 
@@ -194,7 +208,7 @@ impl FlushWaiter {
     /// Connects to the daemons of all mounts in our network namespace, wherever they are mounted.
     pub fn all() -> io::Result<Vec<Self>> {
         // A daemon that has exited, or that belongs to another user, holds none of our data.
-        Ok(names()?.iter().filter_map(|name| Self::connect(name).ok()).collect())
+        Ok(sockets()?.iter().filter_map(|socket| Self::connect(&socket.name).ok()).collect())
     }
 
     /// Sends the question, and returns the daemon's process ID and the stream of its reply.
@@ -234,34 +248,43 @@ pub(super) fn is_daemon_stuck(device: &str) -> bool {
     })
 }
 
-/// Binds the newest socket of a device.
-fn bind(device: &str) -> io::Result<UnixListener> {
-    let generation = generations(device)?.last().map_or(0, |newest| newest.saturating_add(1));
-    UnixListener::bind_addr(&address(&name(device, generation))?)
+/// Returns the number that a journal has in the names of its daemons' sockets.
+pub(super) fn journal_number(journal: BorrowedFd<'_>) -> io::Result<u64> {
+    Ok(rustix::fs::fstat(journal)?.st_ino)
 }
 
-/// Returns the names of all daemons' sockets, without [`PREFIX`].
-fn names() -> io::Result<BTreeSet<String>> {
-    let (table, mark) = (std::fs::read("/proc/net/unix")?, format!(" @{PREFIX}"));
-    let name = |line: &str| Some(line.split_once(&mark)?.1.to_owned());
-    Ok(String::from_utf8_lossy(&table).lines().filter_map(name).collect())
+/// A daemon's socket. A later generation sorts higher.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Socket {
+    generation: u64,
+    device: String,
+    /// Zero if the daemon has no journal, or does not name it.
+    journal: u64,
+    /// The whole name, without [`PREFIX`].
+    name: String,
 }
 
-/// Returns the generations of a device's sockets.
-fn generations(device: &str) -> io::Result<BTreeSet<u64>> {
-    let generation = |name: &String| match name.strip_prefix(device)? {
-        "" => Some(0),
-        suffix => suffix.strip_prefix('+')?.parse().ok(),
-    };
-    Ok(names()?.iter().filter_map(generation).collect())
-}
-
-/// The first generation has no suffix.
-fn name(device: &str, generation: u64) -> String {
-    match generation {
-        0 => device.to_owned(),
-        _ => format!("{device}+{generation}"),
+impl Socket {
+    fn parse(name: &str) -> Option<Self> {
+        let (rest, journal) = name.split_once('/').unwrap_or((name, "0"));
+        let (device, generation) = rest.split_once('+').unwrap_or((rest, "0"));
+        let (generation, journal) = (generation.parse().ok()?, journal.parse().ok()?);
+        Some(Self { generation, device: device.to_owned(), journal, name: name.to_owned() })
     }
+}
+
+/// Binds the newest socket of a device.
+fn bind(device: &str, journal: u64) -> io::Result<UnixListener> {
+    let newest = sockets()?.into_iter().rfind(|socket| socket.device == device);
+    let generation = newest.map_or(0, |socket| socket.generation.saturating_add(1));
+    UnixListener::bind_addr(&address(&format!("{device}+{generation}/{journal}"))?)
+}
+
+/// Returns the sockets of all daemons.
+fn sockets() -> io::Result<BTreeSet<Socket>> {
+    let (table, mark) = (std::fs::read("/proc/net/unix")?, format!(" @{PREFIX}"));
+    let socket = |line: &str| Socket::parse(line.split_once(&mark)?.1);
+    Ok(String::from_utf8_lossy(&table).lines().filter_map(socket).collect())
 }
 
 fn address(name: &str) -> io::Result<SocketAddr> {
@@ -290,12 +313,12 @@ mod tests {
     #[test]
     fn umount_reaches_the_newest_daemon_of_a_reused_device_number() {
         let device = &format!("test:{}", std::process::id());
-        let first = bind(device).expect("the name is free");
+        let first = UnixListener::bind_addr(&address(device).unwrap()).expect("as 0.4.0 names it");
         assert!(is_found(device, &first));
-        let second = bind(device).expect("the first daemon is still flushing");
+        let second = bind(device, 0).expect("the first daemon is still flushing");
         assert!(is_found(device, &second));
         drop(first);
-        let third = bind(device).expect("the second daemon is still flushing");
+        let third = bind(device, 0).expect("the second daemon is still flushing");
         assert!(is_found(device, &third));
         assert!(FlushWaiter::find(&format!("{device}0")).is_err(), "another device");
     }

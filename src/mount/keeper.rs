@@ -83,7 +83,7 @@ pub fn run(orders: &Orders) -> anyhow::Result<()> {
     ignore_sigterm();
     let (daemon, kit, pending) =
         Partner::parent().context("only a mount can start this command")?;
-    let sentinel = keep_sentinel(orders, &daemon, &kit);
+    let sentinel = keep_sentinel(&daemon, &kit);
     let sentinel =
         sentinel.inspect_err(|error| log::warn!("sync(2) will not reach this mount: {error}"));
     let is_given = pending.map_or(Ok(false), |pending| pending.is_given_to(daemon.pid()));
@@ -109,17 +109,13 @@ pub fn run(orders: &Orders) -> anyhow::Result<()> {
 }
 
 /// Starts the sentinel, and then lets the daemon report that the mount is ready.
-fn keep_sentinel(
-    orders: &Orders,
-    daemon: &Partner,
-    kit: &Descriptors,
-) -> std::io::Result<Option<Sentinel>> {
+fn keep_sentinel(daemon: &Partner, kit: &Descriptors) -> std::io::Result<Option<Sentinel>> {
     let tried = daemon.notifier()?;
     let Some(state) = &kit.state else {
         tried();
         return Ok(None);
     };
-    Sentinel::keep(orders.device.clone(), state.journal.try_clone()?, tried).map(Some)
+    Sentinel::keep(state.journal.try_clone()?, tried).map(Some)
 }
 
 /// Returns the last daemon's journal, if it had a readable one. `is_given` is true if a predecessor

@@ -26,7 +26,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::background::reap;
 use super::channel::{receive_byte, send_bytes};
-use super::flush_status::{FlushWaiter, Occasion};
+use super::flush_status::{FlushWaiter, Occasion, journal_number};
 use super::lifeline::THIS_PROGRAM;
 use okapifs_agent::restarts;
 use okapifs_client::journal::Signals;
@@ -55,10 +55,9 @@ enum Stage {
 }
 
 impl Sentinel {
-    /// Keeps a sentinel for the mount with this device number. `tried` is called once the first
+    /// Keeps a sentinel for the mount with this journal. `tried` is called once the first
     /// attempt has succeeded or failed.
     pub(super) fn keep(
-        device: String,
         journal: OwnedFd,
         tried: impl FnOnce() + Send + 'static,
     ) -> io::Result<Self> {
@@ -68,7 +67,7 @@ impl Sentinel {
         let (mut tried, mut delays) = (Some(tried), restarts::DELAYS);
         thread::Builder::new().name("sentinel".to_owned()).spawn(move || {
             while !matches!(*stage.lock(), Stage::Ended) {
-                let started = start(&device, &journal, &stage);
+                let started = start(&journal, &stage);
                 signals.set_lacks_sentinel(started.is_err());
                 let is_first = tried.take().map(|tried| tried()).is_some();
                 match started {
@@ -99,16 +98,12 @@ impl Drop for Sentinel {
     }
 }
 
-fn start(
-    device: &str,
-    journal: &OwnedFd,
-    stage: &Mutex<Stage>,
-) -> anyhow::Result<(Holder, UnixStream)> {
+fn start(journal: &OwnedFd, stage: &Mutex<Stage>) -> anyhow::Result<(Holder, UnixStream)> {
     // The device is closed first on every path, because ending the mount would wait for an answer.
     let (mut holder, fuse_device) = Holder::mount().context("the kernel refuses a sentinel")?;
     let (mut helper, theirs) = UnixStream::pair()?;
     let mut command = Command::new(THIS_PROGRAM);
-    command.arg0("okapifs").args(["mount-sentinel", "--device", device]);
+    command.arg0("okapifs").arg("mount-sentinel");
     reap(command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).spawn()?);
     drop(command);
     send_bytes(&helper, &[0], &[fuse_device.as_fd(), journal.as_fd()])?;
@@ -131,8 +126,8 @@ fn obey(holder: &Holder, mut helper: &UnixStream) {
     }
 }
 
-/// The helper's main function. `device` is the number of the real mount.
-pub fn run_helper(device: String) -> anyhow::Result<()> {
+/// The helper's main function.
+pub fn run_helper() -> anyhow::Result<()> {
     rustix::thread::set_name(c"okapifs")?;
     // A service manager signals all processes, and the machine's last sync(2) is still to come.
     super::keeper::ignore_sigterm();
@@ -142,7 +137,7 @@ pub fn run_helper(device: String) -> anyhow::Result<()> {
     let [fuse_device, journal]: [OwnedFd; 2] =
         descriptors.try_into().map_err(|_| anyhow!("only a mount can start this command"))?;
     let helper = Arc::new(Helper {
-        device,
+        journal: journal_number(journal.as_fd())?,
         signals: Signals::of(journal)?,
         keeper: keeper.try_clone()?,
         to_dirty: Mutex::new(0),
@@ -180,7 +175,7 @@ fn is_frozen(pid: u32) -> bool {
 }
 
 struct Helper {
-    device: String,
+    journal: u64,
     signals: Signals,
     keeper: UnixStream,
     /// The number of files that the keeper has yet to dirty.
@@ -251,7 +246,7 @@ impl Helper {
     }
 
     fn ask(&self) -> io::Result<(u32, UnixStream)> {
-        let (pid, reply) = FlushWaiter::find(&self.device)?.ask(Occasion::Sync)?;
+        let (pid, reply) = FlushWaiter::of_journal(self.journal)?.ask(Occasion::Sync)?;
         reply.set_read_timeout(Some(POLL_INTERVAL))?;
         Ok((pid, reply))
     }

@@ -4,9 +4,14 @@
 //! which the kernel does in the same way.
 
 use std::fs::{self, File};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+
+use rustix::fs::{major, minor};
 
 use crate::common::cluster::{
     Cluster, OKAPIFS, is_okapifs, parse_json, pids_in, send, success, text,
@@ -170,12 +175,21 @@ fn sync_returns_while_the_daemon_is_stopped() {
     assert_eq!(shell(&mount.at, "sync file; cat file"), "unsaved\n");
 }
 
+/// Returns the socket of a daemon that still runs, although its filesystem was unmounted and the
+/// kernel has given the device number to this mount.
+fn socket_of_an_earlier_daemon(mount: &Mount) -> UnixListener {
+    let device = fs::metadata(&mount.at).expect("it is mounted").dev();
+    let name = format!("okapifs-mount-{}:{}+100", major(device), minor(device));
+    let address = SocketAddr::from_abstract_name(name).expect("a short name");
+    UnixListener::bind_addr(&address).expect("bound")
+}
+
 /// Before Linux 6.18, the new daemon's exec could wait for the sync.
 fn a_daemon_restarts_while_sync_waits_for_it() {
     let (mut cluster, mount) = start();
     let (keeper, daemon, helper) = (mount.keeper(), mount.daemon(), helper_of(&mount));
     let threads = || fs::read_dir(format!("/proc/{helper}/task")).expect("listed").count();
-    let idle = threads();
+    let (idle, earlier) = (threads(), socket_of_an_earlier_daemon(&mount));
     shell(&mount.at, "echo unsaved > file");
     send(keeper, libc::SIGSTOP);
     send(daemon, libc::SIGKILL);
@@ -186,6 +200,8 @@ fn a_daemon_restarts_while_sync_waits_for_it() {
         });
         send(keeper, libc::SIGCONT);
     });
+    earlier.set_nonblocking(true).expect("a socket");
+    assert!(earlier.accept().is_err(), "the daemon of another filesystem was asked");
     mount.kill_both();
     assert_eq!(shell(&cluster.mount_root_with("nonempty"), "cat file"), "unsaved\n");
 }
