@@ -70,7 +70,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use okapifs_runtime::system::log_writer::LogWriter;
+use okapifs_runtime::system::log_writer::{LogWriter, Stderr};
 use okapifs_text::print;
 
 /// A distributed filesystem with erasure coding and automatic snapshots, for 3 to 100 machines.
@@ -279,7 +279,7 @@ fn start_log(arguments: &Arguments) -> anyhow::Result<()> {
     let mut builder = env_logger::Builder::from_env(filter);
     // The CSI driver can enter its node's namespaces only while it has a single thread.
     if arguments.command.is_daemon() && !matches!(arguments.command, Command::Csi(_)) {
-        let writer = LogWriter::start(std::io::stderr()).context("no thread for the log")?;
+        let writer = LogWriter::start(Stderr).context("no thread for the log")?;
         builder.target(env_logger::Target::Pipe(Box::new(writer)));
     }
     builder.format_target(false).init();

@@ -58,6 +58,7 @@ pub fn error(error: &anyhow::Error) {
 }
 
 fn to_stderr(text: &dyn Display) {
+    okapifs_runtime::system::log_writer::follow_rotation();
     if let Err(error) = writeln!(std::io::stderr().lock(), "{text}") {
         log::debug!("standard error is closed: {error}");
     }

@@ -34,6 +34,7 @@ tests![
     a_journal_that_was_saved_already_leaves_nothing_parked: Waits,
     a_read_only_mount_leaves_a_journal_whose_list_has_plain_names: Waits,
     a_process_group_outside_the_mounts_namespace_can_create_files: Quick,
+    a_mount_keeps_its_log_through_rotations: Waits,
 ];
 
 const SOON: Duration = Duration::from_secs(60);
@@ -216,6 +217,17 @@ fn the_sentinel_is_replaced_and_ends_with_its_mount() {
     sync_sentinel(&mount);
     success(Command::new(OKAPIFS).arg("umount").arg(&mount.at));
     wait_for("the helper ends", SOON, || (!is_okapifs(second)).then_some(()));
+}
+
+fn a_mount_keeps_its_log_through_rotations() {
+    let (_cluster, mount) = start();
+    let (log, older) = (&mount.log, mount.log.with_extension("log.1"));
+    // The keeper misses the first rotation, and the second one deletes its file.
+    fs::rename(log, &older).expect("renamed");
+    fs::write(log, "").and_then(|()| fs::rename(log, &older)).expect("renamed");
+    mount.replace(libc::SIGKILL);
+    let said = fs::read_to_string(log).expect("there is a new log");
+    assert!(said.contains("has died") && said.contains("is mounted"), "{said}");
 }
 
 /// Stops the mount's daemon while `work` takes something from it.

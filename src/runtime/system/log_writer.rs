@@ -3,7 +3,12 @@
 //! A caller normally waits until its line is written, so the last lines before an exit or a crash
 //! are not lost. Once a line has taken too long, callers stop waiting until the log has caught up.
 
+use std::ffi::OsStr;
+use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
 use std::time::Duration;
 
@@ -55,6 +60,41 @@ impl Write for LogWriter {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// Standard error, which moves to a new `NAME.log` once its file was renamed to `NAME.log.1`.
+pub struct Stderr;
+
+impl Write for Stderr {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        follow_rotation();
+        io::stderr().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Call this before writing to standard error by other means than [`Stderr`].
+pub fn follow_rotation() {
+    let reopen = || -> io::Result<()> {
+        let (link, flags) = ("/proc/self/fd/2", libc::O_NOFOLLOW);
+        let path = fs::read_link(link)?.into_os_string();
+        // The next rotation deletes the file.
+        let path = path.as_bytes().strip_suffix(b" (deleted)").unwrap_or(path.as_bytes());
+        let Some(log) = path.strip_suffix(b".1").filter(|it| it.ends_with(b".log")) else {
+            return Ok(());
+        };
+        let mut options = File::options();
+        options.append(true).create(true).mode(fs::metadata(link)?.mode()).custom_flags(flags);
+        let new = options.open(OsStr::from_bytes(log))?;
+        // SAFETY: this replaces standard error atomically, so it is never closed.
+        unsafe { libc::dup2(new.as_raw_fd(), libc::STDERR_FILENO) };
+        Ok(())
+    };
+    // After a failure the line goes to the old file, and the next line tries again.
+    drop(reopen());
 }
 
 #[cfg(test)]

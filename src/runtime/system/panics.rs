@@ -35,6 +35,7 @@ thread_local! {
 pub fn make_fatal() {
     let (report, contained) = (panic::take_hook(), AtomicU32::new(0));
     panic::set_hook(Box::new(move |info| {
+        super::log_writer::follow_rotation();
         report(info);
         if !can_start_thread() {
             end(NO_THREADS);

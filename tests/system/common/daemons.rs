@@ -25,7 +25,7 @@ pub(crate) type Replace = fn(&Mount);
 pub(crate) struct Mount {
     pub(crate) at: PathBuf,
     run_file: PathBuf,
-    log: PathBuf,
+    pub(crate) log: PathBuf,
 }
 
 impl Mount {
