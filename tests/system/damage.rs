@@ -1,6 +1,6 @@
 //! Tests of bit rot and of read-only disks, on a real filesystem.
 //!
-//! `src/sim/scenarios/cluster/damage.rs` covers crashes and restored monitors.
+//! `src/sim/scenarios/cluster/damage.rs` covers crashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

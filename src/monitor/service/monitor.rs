@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use super::connections::{Connections, Leader};
 use super::consensus::Consensus;
 use super::group::forward::Forwarding;
+use super::group::links::Expulsion;
 use super::leader::{Leadership, background};
 use super::member::Member;
 use super::origin::Relays;
@@ -36,6 +37,8 @@ use okapifs_runtime::task::JoinSet;
 /// How long a newly elected leader waits before it retries confirming its majority and reading its
 /// store.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How often a leader whose first entry is not applied yet checks whether a member refuses its log.
+const REFUSAL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a call waits for a leadership that has just begun.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -88,7 +91,15 @@ impl Monitor {
     /// Begins a leadership as soon as the store holds everything that was committed before.
     async fn begin_leadership(&self, term: u64) -> Arc<Leadership> {
         loop {
-            let recovered = match self.consensus.confirm(Proof::Current).await {
+            let confirming = self.consensus.confirm(Proof::Current);
+            let Ok(confirmed) = tokio::time::timeout(REFUSAL_INTERVAL, confirming).await else {
+                if self.consensus.raft.is_behind_a_member() {
+                    log::error!("another monitor has a later state than this one");
+                    self.member.links.expel(Expulsion::Outdated);
+                }
+                continue;
+            };
+            let recovered = match confirmed {
                 Ok(confirmed) if confirmed == term => self.migrate(term).await.and_then(|()| {
                     let (member, recorder) = (Arc::clone(&self.member), Arc::clone(&self.recorder));
                     let (clock, consensus) = (Arc::clone(&self.clock), Arc::clone(&self.consensus));
@@ -168,21 +179,21 @@ pub(crate) async fn follow_elections(monitor: Arc<Monitor>) -> String {
         monitor.announce_leader(&now);
         let begins = now.is_leader() && monitor.leadership.borrow().is_none();
         let changed = tokio::select! {
-                   leadership = monitor.begin_leadership(now.term), if begins => {
-                       log::info!("this monitor leads, in term {}", now.term);
-                       metrics::LEADS.store(true, Ordering::Relaxed);
-                       let leaderless = leaderless_since.take().map(|it| monitor.clock.monotonic().saturating_sub(it));
-                       leadership.note_election(has_known_leader.then_some(leaderless.unwrap_or_default()));
-        has_known_leader = true;
-                       tasks.spawn(background::run(Arc::clone(&leadership)));
-                       monitor.leadership.send_replace(Some(leadership));
-                       continue;
-                   }
-                   changed = status.changed() => changed,
-                   Some(ended) = tasks.join_next() => {
-                       return format!("its background tasks ended: {ended:?}");
-                   }
-               };
+            leadership = monitor.begin_leadership(now.term), if begins => {
+                log::info!("this monitor leads, in term {}", now.term);
+                metrics::LEADS.store(true, Ordering::Relaxed);
+                let leaderless = leaderless_since.take().map(|it| monitor.clock.monotonic().saturating_sub(it));
+                leadership.note_election(has_known_leader.then_some(leaderless.unwrap_or_default()));
+                has_known_leader = true;
+                tasks.spawn(background::run(Arc::clone(&leadership)));
+                monitor.leadership.send_replace(Some(leadership));
+                continue;
+            }
+            changed = status.changed() => changed,
+            Some(ended) = tasks.join_next() => {
+                return format!("its background tasks ended: {ended:?}");
+            }
+        };
         if changed.is_err() {
             return "Raft is gone".to_owned();
         }

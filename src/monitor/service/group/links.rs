@@ -70,7 +70,7 @@ pub(crate) enum Expulsion {
     Retired(String),
     /// The other monitors refuse it, with this message.
     Refused(String),
-    /// It is the only voter, and has forgotten changes that another member has seen.
+    /// It has led, and has forgotten changes that another member has seen.
     Outdated,
 }
 

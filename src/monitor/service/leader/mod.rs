@@ -35,6 +35,7 @@ mod leadership;
 mod monitor_paths;
 mod protection;
 mod quotas;
+mod rollback;
 mod room;
 mod serve;
 mod snapshots;

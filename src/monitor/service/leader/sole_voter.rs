@@ -5,24 +5,19 @@
 //! **second place** has the change: a learner on another machine, or else a server's metadata
 //! backup on another disk. A place that is silent for a second is down. With no place left, fsync
 //! goes on, and `status` says that the metadata has one copy.
-//!
-//! The other places also reveal a voter whose machine was rolled back. It then stops for good,
-//! because it would serve without changes that `okapifs recover` can still bring back.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Leadership;
 use super::state::places::{Distance, SILENCE_MAX};
-use crate::namespace::{incarnations, query};
+use crate::namespace::query;
 use crate::raft::offline;
-use crate::service::group::links::Expulsion;
 use crate::service::member::Member;
 use crate::store::{Read, StoreError};
 use okapifs_protocol::types::level::SECOND_PLACE_LEVEL;
-use okapifs_protocol::types::{MonitorId, OpSeq, ServerId};
+use okapifs_protocol::types::{MonitorId, ServerId};
 use okapifs_protocol::wire::metadata::Refusal;
-use okapifs_protocol::wire::servers::Witnessed;
 
 /// How often a waiting fsync checks whether its place has fallen silent.
 const SILENCE_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,7 +42,7 @@ impl Leadership {
         Ok(self.is_sole_voter() && query::level(&*self.store)? >= SECOND_PLACE_LEVEL)
     }
 
-    fn is_sole_voter(&self) -> bool {
+    pub(super) fn is_sole_voter(&self) -> bool {
         self.consensus.raft.leads_alone().is_some()
     }
 
@@ -91,53 +86,5 @@ impl Leadership {
             drop(tokio::time::timeout(SILENCE_INTERVAL, backups_changed.changed()).await);
         }
         Ok(())
-    }
-
-    /// Stops a sole voter if a registering server has seen a state that this one has forgotten. A
-    /// state of a later incarnation proves nothing, because it may come from a rival recovery.
-    pub(super) fn check_witness(&self, server: &str, witnessed: &Witnessed) -> Result<(), Refusal> {
-        let state = self.store.snapshot();
-        let is_comparable = witnessed.state.incarnation() <= query::op_seq(&*state)?.incarnation();
-        if is_comparable
-            && self.is_sole_voter()
-            && incarnations::has_forgotten(&*state, server, witnessed)?
-        {
-            log::error!("server {server} has seen a later state than this monitor has");
-            self.member.links.expel(Expulsion::Outdated);
-            return Err(Refusal::NoLeader);
-        }
-        Ok(())
-    }
-
-    /// Stops a sole voter if a server's first request shows a backup that is ahead of the state with
-    /// which this leader began. Until the other places have shown theirs, no backup may advance: a
-    /// recovery could then mistake it for the newest.
-    pub(super) async fn check_backup(
-        &self,
-        server: ServerId,
-        first: Option<OpSeq>,
-    ) -> Result<(), Refusal> {
-        let incarnation = query::op_seq(&*self.store)?.incarnation();
-        if first.is_some_and(|it| it.incarnation() == incarnation && it > self.first_state) {
-            log::error!("the metadata backup of server {server} is ahead of this monitor");
-            self.member.links.expel(Expulsion::Outdated);
-            return Err(Refusal::NoLeader);
-        }
-        while self.state.lock().places.awaits_requests(self.clock.monotonic()) {
-            tokio::time::sleep(SILENCE_INTERVAL).await;
-        }
-        Ok(())
-    }
-
-    /// Stops a sole voter if a learner has applied an entry that its log lacks. A learner's log may be
-    /// longer after any power cut, but it applies only entries that this monitor had on its disk.
-    pub(super) fn check_learners(&self) {
-        let applied = self.group().heard.values().map(|heard| heard.applied).max();
-        let last = self.consensus.raft.last_entry();
-        let is_longer = applied.zip(last).is_some_and(|(it, last)| it > last.index);
-        if self.is_sole_voter() && (is_longer || self.consensus.raft.is_behind_a_member()) {
-            log::error!("another monitor has a later state than this one");
-            self.member.links.expel(Expulsion::Outdated);
-        }
     }
 }

@@ -5,20 +5,22 @@ use super::*;
 use okapifs_protocol::types::OpSeq;
 
 const FIRST: OpSeq = OpSeq(2 << 44);
+/// The first state of the incarnation that follows a rival recovery.
+const AFTER_RIVAL: OpSeq = OpSeq(3 << 44);
 
 #[test]
-fn a_session_that_leased_ids_before_the_restore_was_noticed_is_closed() {
+fn a_session_that_leased_ids_before_a_rival_recovery_was_noticed_is_closed() {
     simulate(async || {
         let group = Monitors::start(3).await;
         let (cluster, at) = (&group.cluster, &group.running[group.settle().await]);
         let servers = servers(cluster, at).await;
         let mut client = Client::open(cluster, at).await;
         let file = client.create(b"file").await;
-        let witnessed = Witnessed { state: OpSeq(FIRST.0 - 1000), ..Witnessed::default() };
+        let witnessed = Witnessed { state: OpSeq(AFTER_RIVAL.0 - 1000), ..Witnessed::default() };
         let (peer, ..) = &servers[0];
         let answer = peer.call(&Request::Register(register("a", witnessed))).await;
         let Response::Registered(registered) = answer else { panic!("{answer:?}") };
-        assert!(registered.state >= FIRST);
+        assert!(registered.state >= AFTER_RIVAL);
 
         let since = Instant::now();
         let closed = Response::Refused(Refusal::SessionClosed);
@@ -27,7 +29,7 @@ fn a_session_that_leased_ids_before_the_restore_was_noticed_is_closed() {
             sleep(Duration::from_millis(20)).await;
         }
         let mut client = Client::open(cluster, at).await;
-        assert_eq!((client.inodes.start, client.stripes.start), (FIRST.0, FIRST.0));
+        assert_eq!((client.inodes.start, client.stripes.start), (AFTER_RIVAL.0, AFTER_RIVAL.0));
         assert!(client.mutate(Op::Acquire { ino: file }).await.is_ok(), "nobody holds it any more");
     });
 }

@@ -1,12 +1,11 @@
-//! Bit rot, processes that die between two steps, and monitors that are restored from an old
-//! backup. Damage must be repaired, garbage must be deleted, and needed data must be kept.
+//! Bit rot, and processes that die between two steps. Damage must be repaired, garbage must be
+//! deleted, and needed data must be kept.
 
 use std::time::Duration;
 
-use anyhow::ensure;
 use tokio::time::{sleep, timeout};
 
-use super::{MIB, assert_stays, check_data, used_bytes, wait_for_status};
+use super::{MIB, check_data, used_bytes, wait_for_status};
 use crate::checker::Checker;
 use crate::checks::{check_at_rest, check_leaks, eventually, wait_until_healthy};
 use crate::cluster::Shape;
@@ -14,7 +13,7 @@ use crate::faults::{Fault, Kind};
 use crate::files::{Files, content};
 use crate::run::scenario;
 use okapifs_protocol::types::{Errno, Ino, VolumeChanges};
-use okapifs_protocol::wire::admin::{Request, Status};
+use okapifs_protocol::wire::admin::Request;
 use okapifs_runtime::disk::{Access, Disk};
 use okapifs_runtime::random::{Random, SystemRandom};
 
@@ -103,80 +102,6 @@ fn a_crash_during_fsync_keeps_synced_files_and_leaks_nothing() {
         }
         wait_for_status(cluster, "all shards are deleted", |status| used_bytes(status) == 0).await;
         check_leaks(cluster).await;
-    });
-}
-
-/// The monitors forget files while servers and mounts keep running. They must not reuse their stripe
-/// IDs, and the servers must keep their shards until an administrator agrees.
-#[test]
-fn monitors_restored_from_an_old_backup_delete_nothing() {
-    scenario(Shape { monitors: 3, ..Shape::SMALL }, async |cluster| {
-        let (admin, monitors) = (&cluster.admin, Vec::from_iter(cluster.of_role("monitor")));
-        super::wait_until_all_vote(cluster).await;
-        for name in ["old", "grows"] {
-            Files::on(cluster, 1).fill(name, MIB).await;
-        }
-        for mount in cluster.mounts() {
-            mount.call(|fs| async move { fs.shutdown().await }).await;
-        }
-        cluster.hosts.iter().for_each(|host| host.begin_outage());
-        let copies = Vec::from_iter(monitors.iter().map(|monitor| monitor.copy_disks()));
-        cluster.hosts.iter().for_each(|host| host.end_outage());
-        wait_until_healthy(cluster).await;
-
-        let mounts = [Files::on(cluster, 1), Files::on(cluster, 2)];
-        let [writer, reader] = &mounts;
-        writer.fill("new", MIB).await;
-        let grows = writer.open("grows").await.unwrap();
-        writer.write_at(grows, MIB, &content("more", MIB)).await.unwrap();
-        writer.close(grows).await.and(writer.sync().await).unwrap();
-        reader.open("grows").await.unwrap();
-        let ino = reader.stat("grows").await.unwrap().ino;
-        let size = || reader.call(move |fs| async move { Ok(fs.getattr(ino).await?.size) });
-        assert_eq!(size().await, Ok(2 * MIB as u64));
-        reader.assert_filled("new", MIB).await;
-        let with_parity = |mebibytes: usize| (mebibytes * MIB * 3 / 2) as u64;
-        wait_for_status(cluster, "the usage is known", |now| used_bytes(now) >= with_parity(4))
-            .await;
-
-        monitors.iter().for_each(|monitor| monitor.begin_outage());
-        for (monitor, copy) in monitors.iter().zip(copies) {
-            monitor.roll_back(copy);
-            monitor.end_outage();
-        }
-
-        let deleting = |status: &Status| status.servers.iter().filter(|one| one.deletes).count();
-        wait_for_status(cluster, "no server deletes", |status| deleting(status) == 0).await;
-        assert_eq!(size().await, Ok(MIB as u64));
-        for mount in &mounts {
-            mount.assert_filled("old", MIB).await;
-            eventually(Checker::Names, async || {
-                ensure!(mount.stat("new").await == Err(Errno::NotFound), "`new` is still there");
-                Ok(())
-            })
-            .await;
-        }
-        let write_and_read = async |name| {
-            writer.fill(name, MIB).await;
-            for mount in &mounts {
-                mount.assert_filled(name, MIB).await;
-            }
-        };
-        write_and_read("newer").await;
-        assert_stays(cluster, 5, |status| used_bytes(status) >= with_parity(4)).await;
-        let status = admin.status().await.unwrap();
-        assert!(status.reasons.concat().contains("okapifs server allow-deleting"), "{status:?}");
-        for server in status.servers {
-            admin.have_done(&Request::AllowDeleting { name: server.name }).await.unwrap();
-        }
-        assert_eq!(deleting(&admin.status().await.unwrap()), 3);
-        write_and_read("newest").await;
-        // Four of the six mebibytes that were written are still in files.
-        wait_for_status(cluster, "the forgotten shards are deleted", |status| {
-            used_bytes(status) < with_parity(5)
-        })
-        .await;
-        check_data(cluster).await.unwrap();
     });
 }
 

@@ -24,9 +24,9 @@ impl Leadership {
         self.check_server(caller, ask.server)?;
         let Ask { server, is_holder, progress } = ask;
         let is_first = self.state.lock().places.note_request(server);
+        self.check_backup(server, progress.as_ref().filter(|_| is_first).map(|it| it.at.state))
+            .await?;
         let distance = if self.needs_second_place()? {
-            self.check_backup(server, progress.as_ref().filter(|_| is_first).map(|it| it.at.state))
-                .await?;
             sole_voter::distance(&*self.store, &self.member, server)?
         } else {
             Distance::SameDisk

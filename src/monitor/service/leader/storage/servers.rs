@@ -41,7 +41,7 @@ impl Leadership {
             register.witnessed = Witnessed::default();
         }
         log::info!("server {name} registers at {}", register.address);
-        self.check_witness(&name, &register.witnessed)?;
+        self.check_witness(&name, &register.witnessed).await?;
         let earlier = query::servers(&*self.store)?.into_iter().find(|(_, it)| it.name == name);
         if let Some(earlier) = &earlier {
             self.refuse_cloned_server(caller, earlier, &register).await?;
@@ -77,7 +77,7 @@ impl Leadership {
         let state = query::op_seq(&*self.store)?;
         if state.incarnation() != before.incarnation() {
             log::error!(
-                "server {name} has seen a newer state than these monitors have: they were restored from an older state. Every mount opens a new session, and servers delete nothing until an administrator allows it"
+                "server {name} has seen a newer state than these monitors have: it may have followed a rival recovery. Every mount opens a new session, and servers delete nothing until an administrator allows it"
             );
             self.closing.notify_one();
         }

@@ -5,6 +5,7 @@
 mod ledger;
 mod moves;
 mod operator;
+mod rollback;
 mod sole_voter;
 
 use std::cell::Cell;
@@ -98,6 +99,14 @@ async fn start_with_spares(shape: Shape) -> (Cluster, Vec<Arc<Host>>, Vec<Arc<Ho
     );
     cluster.hosts.extend(spares.iter().cloned());
     (cluster, old, spares)
+}
+
+/// Checks through a new mount that no change is lost.
+async fn verify(cluster: &Cluster, ledger: &Ledger) {
+    wait_until_healthy(cluster).await;
+    cluster.host("mount-1").restart().await;
+    eventually(Checker::Liveness, async || cluster.are_mounted()).await;
+    assert!(ledger.verify(&Files::on(cluster, 1), |_| true).await > 0, "nothing was written");
 }
 
 async fn story(cluster: &Cluster, old: &[Arc<Host>], spares: &[Arc<Host>]) {

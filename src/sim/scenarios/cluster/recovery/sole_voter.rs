@@ -7,12 +7,9 @@ use futures::future::join_all;
 use tokio::time::sleep;
 
 use super::ledger::Ledger;
-use super::{dawdle, draw, operator, start_with_spares};
-use crate::checker::Checker;
-use crate::checks::{eventually, wait_until_healthy};
-use crate::cluster::{Cluster, Shape};
+use super::{dawdle, draw, operator, start_with_spares, verify};
+use crate::cluster::Shape;
 use crate::faults::{Fault, Kind};
-use crate::files::Files;
 use okapifs_runtime::sim::run::simulate_seeds;
 
 #[test]
@@ -54,11 +51,4 @@ fn synced_changes_survive_the_disk_of_the_only_voter() {
         tokio::join!(events, programs);
         verify(&cluster, ledger).await;
     });
-}
-
-async fn verify(cluster: &Cluster, ledger: &Ledger) {
-    wait_until_healthy(cluster).await;
-    cluster.host("mount-1").restart().await;
-    eventually(Checker::Liveness, async || cluster.are_mounted()).await;
-    assert!(ledger.verify(&Files::on(cluster, 1), |_| true).await > 0, "nothing was written");
 }
