@@ -3,7 +3,8 @@
 //! `flock LOCK job` never uses the lock's descriptor again, so its failure alone would not keep the
 //! job from overwriting the next holder's work. While a descriptor that has lost an exclusive lock
 //! is open, each process that has it may change nothing, and neither may their descendants. The
-//! same holds for the process group that has lost a name which it created with O_EXCL.
+//! same holds for the process group that has lost a name which it created with O_EXCL, and for
+//! a server that has lost the lock on its [PID file](super::pid_files).
 //!
 //! The kernel does not say who has changed a mapped page. So a file is **tainted** if such a program
 //! could write to it through a mapping, and its pages are then parked instead of written back.
@@ -122,6 +123,11 @@ impl Shared {
         let (lost, lineage) = (self.lost(), proc::lineage(thread));
         let is_fenced = (thread == 0 && lost != Lost::default())
             || lineage.iter().filter_map(|pid| group_of(*pid)).any(|it| lost.groups.contains(&it))
+            || lost
+                .handles
+                .keys()
+                .filter_map(|it| self.pid_files.server_of(*it))
+                .any(|it| lineage.contains(&it))
             || BTreeSet::from_iter(lost.handles.values())
                 .into_iter()
                 .any(|ino| self.holds(&lineage, *ino, &lost));

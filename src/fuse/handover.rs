@@ -142,6 +142,7 @@ impl Adoption {
         directories.inherit(fs);
         removals.inherit();
         lost_renames.names.lock().inherit();
+        self.parts.shared.pid_files.inherit();
     }
 
     /// Takes the connection that the old process has given up, with its unanswered requests. The
@@ -155,6 +156,7 @@ impl Adoption {
             if is_done.await.is_ok() {
                 fs.take_over();
                 drop(fs);
+                shared.upgrade().inspect(Shared::watch_inherited_servers);
                 leftovers::release(shared).await;
             }
         });

@@ -18,6 +18,7 @@ use super::inode_table::InodeTable;
 use super::invalidate::Invalidation;
 use super::moved_dir_table::MovedDirs;
 use super::notify::Notifier;
+use super::pid_files::PidFiles;
 use super::pieces::Pieces;
 use super::retries::Retries;
 use super::squash::Squash;
@@ -73,6 +74,8 @@ pub(super) struct Shared {
     /// The threads that hold no lost lock.
     pub trusted: Trusted,
     pub tainted: tokio::sync::Mutex<Tainted>,
+    /// The PostgreSQL servers that run on this mount.
+    pub pid_files: PidFiles,
     /// Direct appends that have had to wait.
     pub pieces: Arc<Pieces>,
 }
@@ -105,6 +108,7 @@ impl Shared {
             failed_writes: FailedWrites::default(),
             trusted: Trusted::default(),
             tainted: tokio::sync::Mutex::default(),
+            pid_files: PidFiles::new(journal),
             pieces: Arc::default(),
             notifier,
             watch: Arc::new(Watch::new()),

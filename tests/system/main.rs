@@ -51,6 +51,7 @@ mod older_release;
 mod overlay_failover;
 mod policies;
 mod posix;
+mod postgresql;
 mod previous_release;
 mod privacy;
 mod privileges;
@@ -120,6 +121,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("janitor", janitor::TESTS),
     ("encryption", encryption::TESTS),
     ("mappings", mappings::TESTS),
+    ("postgresql", postgresql::TESTS),
     ("stale_kernel", stale_kernel::TESTS),
     ("memory", memory::TESTS),
     ("nodes", nodes::TESTS),

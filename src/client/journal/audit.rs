@@ -100,7 +100,7 @@ impl Audit {
                    Attempts | Receipts => self.allow_only(|id| session.requests.unreturned().contains(&id)),
                    // The simulator does not run the FUSE adapter.
                    Terms | Inodes | CacheModes | Directories | Positions | Removals | Overlayfs
-                       | LostRenames | SnapshotNumbers | SnapshotGeneration => {},
+                       | LostRenames | PidFiles | SnapshotNumbers | SnapshotGeneration => {},
                }
     }
 

@@ -124,6 +124,7 @@ pub enum Table {
     LostCreators,
     Parking,
     ParkingKey,
+    PidFiles,
 }
 
 /// The numbers beside the rows. The next release reads `Duty` and `Successor` during an upgrade.

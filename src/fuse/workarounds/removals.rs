@@ -133,12 +133,16 @@ impl Removals {
 impl Shared {
     /// Removes the name of an inode that is not a directory.
     pub(crate) async fn unlink(&self, removal: Removal) -> Result<(), Errno> {
-        let (_, dir, name) = &removal;
+        self.unless_pid_file_is_in_use((removal.1, &removal.2), self.remove_name(&removal)).await
+    }
+
+    async fn remove_name(&self, removal: &Removal) -> Result<(), Errno> {
+        let (_, dir, name) = removal;
         let Some(ino) = self.fs.remove_deferred(*dir, name, false).await else {
             self.keep_referred(removal.clone()).await?;
             return self.unless_removed(&[*dir], self.fs.unlink(*dir, name).await).await;
         };
-        self.removals.end(&removal);
+        self.removals.end(removal);
         // The calling program may have been killed in the meantime.
         self.release_unless_known(ino);
         Ok(())
