@@ -115,6 +115,7 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
         Some(destination) if earlier.is_some() => destination,
         existing => begin(job, existing, &record, &neighbours)?,
     };
+    refusals::check_private(job, &destination)?;
 
     let Taken { name, lacks_writes } = tree.take_snapshot(&cluster, "mirror")?;
     let job = &Job { in_place: job.in_place && !lacks_writes, ..job.clone() };

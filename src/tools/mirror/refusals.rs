@@ -1,4 +1,5 @@
-//! The checks that keep a run from filling the wrong disk, or from replacing the wrong files.
+//! The checks that keep a run from filling the wrong disk, from replacing the wrong files, or from
+//! exposing private ones.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -6,7 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 
-use super::destination::{HOME, is_content, peek};
+use super::destination::{Destination, HOME, is_content, peek};
 use super::job::Job;
 use super::original::Original;
 use super::state::Origin;
@@ -73,6 +74,18 @@ pub(super) fn is_reachable(path: &Path) -> std::io::Result<bool> {
         Some(parent) => parent.canonicalize()?.ancestors().all(is_open),
         None => path.canonicalize()?.ancestors().skip(1).all(is_open),
     })
+}
+
+/// Refuses a destination that keeps no modes, if all users could read the copies there.
+pub(super) fn check_private(job: &Job<'_>, destination: &Destination<'_>) -> anyhow::Result<()> {
+    ensure!(
+        destination.abilities.modes || !is_reachable(&job.destination.join(HOME).join("state"))?,
+        Trouble::Exposed.with(format!(
+            "{} keeps no modes, so all users could read private files there: mount it with `-o umask=077`, or with `-o dir_mode=0700,file_mode=0600` if it is an SMB share",
+            quoted(&job.destination)
+        ))
+    );
+    Ok(())
 }
 
 /// Checks a destination that has no state. It may have a state directory, and the monitors may know

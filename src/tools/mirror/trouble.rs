@@ -12,6 +12,7 @@ use okapifs_protocol::wire::admin::counted;
 pub(super) enum Trouble {
     Missing,
     Disk,
+    Exposed,
     Full,
     Source,
     SnapshotGone,
@@ -48,6 +49,7 @@ impl Display for Trouble {
             Self::Missing => return f.write_str("the mirror is not there: mount the disk"),
             Self::Full => return f.write_str("the destination is full: free some space on it"),
             Self::Disk => "the destination cannot be written",
+            Self::Exposed => "all users could read the destination",
             Self::Source => "the source cannot be read",
             Self::SnapshotGone => "its snapshot was deleted, probably for lack of space",
             Self::Unsaved => "the copy lacks writes that a mount could not save",

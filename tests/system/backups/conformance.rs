@@ -97,7 +97,6 @@ impl Trial {
             let lacks = String::from_iter(after("the destination keeps no "));
             let found = (&*lacks, &*Vec::from_iter(lost).join(" "));
             assert_eq!(found, (disk.kind.lacks, disk.kind.loses), "{said}");
-            assert_eq!(said.contains("are not private"), lacks.contains("modes"), "{said}");
             assert_stored(disk, &source, copy);
             assert_says(&mirror(&source, copy, &[]), "checked 1 path: 0 copied");
             rot(disk);
@@ -166,10 +165,12 @@ impl Trial {
                     .expect("run");
                 assert!(killed.status.code() != Some(1), "round {round}: {}", text(&killed));
                 assert!(before.is_subset(&contents(copy)), "round {round} has destroyed a file");
-                if !disk.kind.lacks.contains("modes") {
-                    let seen = [copy, &disk.dir.join("back/story")].map(readable);
-                    assert!(seen.iter().all(|it| it.is_subset(&public)), "round {round}: {seen:?}");
-                }
+                // A share without modes leaves its own files to its administrator.
+                let behind =
+                    (!disk.kind.lacks.contains("modes")).then(|| disk.dir.join("back/story"));
+                let seen =
+                    Vec::from_iter(behind.as_deref().into_iter().chain([copy]).map(readable));
+                assert!(seen.iter().all(|it| it.is_subset(&public)), "round {round}: {seen:?}");
                 mirror(&source, copy, flags);
                 assert_stored(disk, &source, copy);
                 assert!(flags == ["--in-place"] || before.is_subset(&contents(copy)));

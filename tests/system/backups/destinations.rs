@@ -11,7 +11,7 @@ use super::mirror::prepare;
 use super::{
     HOME, PausedRun, assert_fails, assert_mirrored, killed_at, mirror, mirror_command, mirror_fails,
 };
-use crate::common::cluster::Cluster;
+use crate::common::cluster::{Cluster, success};
 use crate::common::files::make_tree;
 use crate::common::mounts::shell;
 use crate::common::tools::need;
@@ -103,6 +103,21 @@ pub(super) fn a_full_destination_keeps_the_last_complete_copy() {
     shell(&copy, &format!("rm -r {HOME}/replaced/*"));
     mirror(&source, &copy, &[]);
     assert_mirrored(&source, &copy);
+}
+
+pub(super) fn a_disk_without_modes_is_refused_while_all_users_can_read_it() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (source, _) = prepare(&cluster, "echo secret > file; chmod 600 file");
+    let disk = Disk::new(&cluster, "exfat-fuse", 32);
+    disk.unmount();
+    success(&mut disk.script("chmod 755 . ..; mount.exfat-fuse $DEV at"));
+    let copy = disk.at.join("copy");
+    mirror_fails(&source, &copy, &[], "mount it with `-o umask=077`");
+    assert_eq!(shell(&disk.at, "grep -rl secret . || true"), "");
+    disk.unmount();
+    disk.mount();
+    mirror(&source, &copy, &[]);
+    assert_eq!(shell(&copy, "cat file"), "secret\n");
 }
 
 pub(super) fn exfat_gets_the_content_and_unsupported_features_are_reported() {

@@ -48,6 +48,7 @@ const FAT: Filesystem = Filesystem {
     name: "exfat",
     needs: "command -v mkfs.exfat && has exfat",
     make: "mkfs.exfat $DEV",
+    mount: "mount -i -t exfat -o umask=077 $DEV at",
     lacks: "owners, modes, ACLs, extended attributes, hard links, symbolic links, special files or holes",
     loses: "owner mode ACL extended holes hard symbolic",
     rsync: "-r",
@@ -112,7 +113,7 @@ pub(super) const FILESYSTEMS: [Filesystem; 14] = [
         name: "ntfs-3g",
         needs: "command -v ntfs-3g",
         make: "mkfs.ntfs -Q $DEV",
-        mount: "ntfs-3g $DEV at",
+        mount: "ntfs-3g -o umask=077 $DEV at",
         lacks: "owners, modes or ACLs",
         loses: "owner mode ACL",
         rsync: "-rltDH",
@@ -121,7 +122,7 @@ pub(super) const FILESYSTEMS: [Filesystem; 14] = [
     Filesystem {
         name: "exfat-fuse",
         needs: "command -v mount.exfat-fuse",
-        mount: "mount.exfat-fuse $DEV at",
+        mount: "mount.exfat-fuse -o umask=077 $DEV at",
         ..FAT
     },
     SSHFS,
@@ -160,7 +161,7 @@ pub(super) const FILESYSTEMS: [Filesystem; 14] = [
             printf "%s = $PWD/smb\n" 'private dir' 'lock directory' 'state directory' 'cache directory' 'pid directory' 'ncalrpc dir'
             printf '%s\n' '[share]' "path = $PWD/back" 'guest ok = yes' 'read only = no' 'force user = root'
         } > smb.conf; smbd -s $PWD/smb.conf -l $PWD/smb"#,
-        mount: "timeout 100 sh -c 'until mount -i -t cifs -o username=guest,password=,port=$PORT //127.0.0.1/share at; do sleep 1; done'",
+        mount: "timeout 100 sh -c 'until mount -i -t cifs -o username=guest,password=,port=$PORT,dir_mode=0700,file_mode=0600 //127.0.0.1/share at; do sleep 1; done'",
         end: "kill $(cat smb/smbd.pid)",
         lacks: "owners, modes, ACLs, symbolic links, special files or holes",
         loses: "owner mode ACL holes symbolic",
@@ -213,7 +214,7 @@ impl Disk {
         disk
     }
 
-    fn script(&self, script: &str) -> Command {
+    pub(super) fn script(&self, script: &str) -> Command {
         let mut command = Command::new("sh");
         command.arg("-ec").arg(format!("{FUNCTIONS}; {script}")).current_dir(&self.dir);
         command.envs([("DEV", &*self.device), ("NAME", self.kind.name)]).env("OKAPIFS", OKAPIFS);

@@ -64,6 +64,7 @@ tests![
     destinations::a_damaged_copy_stays_in_doubt_after_a_kill,
     destinations::ext4_that_is_unplugged_during_a_run_or_not_mounted,
     destinations::a_full_destination_keeps_the_last_complete_copy,
+    destinations::a_disk_without_modes_is_refused_while_all_users_can_read_it,
     destinations::exfat_gets_the_content_and_unsupported_features_are_reported,
     destinations::only_changed_blocks_are_written_to_a_clone_or_in_place,
     destinations::a_second_cluster_holds_everything,

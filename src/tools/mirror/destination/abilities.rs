@@ -17,7 +17,6 @@ use rustix::fs::{
 };
 
 use super::calls::{is_full, stored, sync, unless_refused};
-use super::home::HOME;
 use okapifs_protocol::types::acl::{ACCESS_ACL, Acl, is_acl};
 use okapifs_protocol::wire::admin::any_of;
 use okapifs_runtime::system::beneath::{Dir, PathError, by_descriptor};
@@ -31,7 +30,7 @@ const HOLE_BYTES: u64 = 512 << 10;
 #[expect(clippy::struct_excessive_bools, reason = "each ability is independent of the others")]
 pub(in crate::mirror) struct Abilities {
     pub(super) owners: bool,
-    pub(super) modes: bool,
+    pub(in crate::mirror) modes: bool,
     /// Whether root may ignore modes. A share may treat root as an ordinary user.
     pub(super) is_privileged: bool,
     /// `None` if times cannot be set.
@@ -140,9 +139,6 @@ impl Abilities {
         let sentences = [
             (!lacks.is_empty()).then(|| format!("the destination keeps no {}", any_of(&lacks))),
             step.map(|step| format!("the destination rounds times to {step:?}")),
-            (!self.modes).then(|| format!(
-                "without modes, the copies and {HOME}/replaced are not private: mount the destination where only root can reach it"
-            )),
         ];
         sentences.into_iter().flatten().collect()
     }
