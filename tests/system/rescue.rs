@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, OKAPIFS, success, text};
 use crate::common::files::{Random, assert_same, copy, make_tree};
+use crate::common::mounts::shell;
 use crate::common::runner::{long, tests};
 use crate::common::wait_for;
 use rustix::fs::{XattrFlags, getxattr, setxattr};
@@ -15,7 +16,10 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 /// The metadata on the servers is never older.
 const BACKED_UP: Duration = Duration::from_secs(60);
 
-tests![a_tree_comes_back_from_two_of_three_servers: Quick];
+tests![
+    a_tree_comes_back_from_two_of_three_servers: Quick,
+    data_that_is_newer_than_the_backup_is_listed_and_saved: Waits,
+];
 
 fn a_tree_comes_back_from_two_of_three_servers() {
     let cluster = Cluster::new(3, 2, 1);
@@ -64,6 +68,24 @@ fn a_tree_comes_back_from_two_of_three_servers() {
     assert_all_but_listed(&source.join("large"), &damaged.join("tree/large"));
 }
 
+fn data_that_is_newer_than_the_backup_is_listed_and_saved() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (mnt, old) = (cluster.mnt(), cluster.scratch().join("old"));
+    shell(&mnt, "echo old | tee changed same kept; sync .");
+    wait_for_backups(&cluster);
+    fs::copy(cluster.root().join("server-1/backup/metadata"), &old).expect("copied");
+    shell(&mnt, "echo later > changed; echo new > new; echo old 1<> same; sync .");
+    let inodes = ["changed", "new"].map(|name| fs::metadata(mnt.join(name)).expect("there").ino());
+    cluster.kill_everything();
+
+    let (out, old) = (cluster.scratch().join("out"), old.display().to_string());
+    let (code, said) = rescue(&[cluster.root()], &["--metadata", &old, "--out"], &out);
+    assert!(code == Some(1) && said.contains("changed was written after the backup"), "{said}");
+    let [changed, new] = inodes.map(|ino| format!("okapifs-newer/inode-{ino}"));
+    let found = shell(&out, &format!("cat changed {changed} {new}; ls okapifs-newer | wc -l"));
+    assert_eq!(found, "old\nlater\nnew\n2\n");
+}
+
 /// Overwrites, removes and renames; what comes of it is the same on any filesystem, but for times.
 fn change(root: &Path) {
     let large = File::options().write(true).open(root.join("large")).expect("opened");
@@ -82,9 +104,8 @@ fn inodes_of_files(source: &Path, tree: &Path) -> Vec<(u64, PathBuf)> {
     with_content.map(|name| (inode(name), source.join(name))).collect()
 }
 
-/// Waits until the servers know all that was done, then kills everything and removes what a fire
-/// would have taken.
-pub(crate) fn lose_all_but_two_servers(cluster: &Cluster) {
+/// Waits until the servers know all that was done.
+fn wait_for_backups(cluster: &Cluster) {
     let last = "the last thing that was done";
     fs::create_dir(cluster.mnt().join(last)).expect("made");
     let since = Instant::now();
@@ -96,6 +117,11 @@ pub(crate) fn lose_all_but_two_servers(cluster: &Cluster) {
         });
     }
     println!("backed up after {:.1} s", since.elapsed().as_secs_f32());
+}
+
+/// Waits for the backups, then kills everything and removes what a fire would have taken.
+pub(crate) fn lose_all_but_two_servers(cluster: &Cluster) {
+    wait_for_backups(cluster);
     cluster.kill_everything();
     for entry in fs::read_dir(cluster.root()).expect("read").flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();

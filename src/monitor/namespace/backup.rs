@@ -11,11 +11,12 @@
 use std::collections::BTreeSet;
 
 use super::extents::overlapping;
-use super::keys::{self, Keyed};
+use super::keys::{self, IdKind, Keyed};
 use super::records::{
     Authority, Counter, Courtesy, Inode, Piece, Record, Server, SlotReply, Token, TokenTerms,
 };
-use super::txn::{get, scan};
+use super::stripes::open_range;
+use super::txn::{exists, get, scan};
 use crate::store::{Batch, Pair, Read, Slice, StoreError, prefix_end};
 use okapifs_protocol::types::{Extent, Ino, OpSeq, StripeId, TicketKey};
 use okapifs_protocol::wire::mutations::check_name;
@@ -110,6 +111,13 @@ pub fn is_name(name: &[u8]) -> bool {
 /// Returns the stripes that files refer to.
 pub fn stripes(read: &dyn Read) -> Result<BTreeSet<StripeId>, StoreError> {
     scan(read, &keys::all::<Piece>()).map(|found| found.map(|(_, piece)| piece.stripe)).collect()
+}
+
+/// Returns true if the backup is older than any commit of this stripe, because its ID is still unused.
+pub fn precedes(read: &dyn Read, id: StripeId) -> Result<bool, StoreError> {
+    let next = get(read, &keys::next_id(IdKind::Stripes))?;
+    let is_open = next.is_some_and(|next| id.0 >= next.value) || open_range(read, id)?.is_some();
+    Ok(is_open && !exists(read, &keys::stripe(id))?)
 }
 
 /// Returns the names and values of an inode's extended attributes.

@@ -26,7 +26,9 @@ use okapifs_protocol::types::{Ino, StripeId, StripePiece};
 
 /// Returns each inode's runs in these stripes, disjoint and in ascending order. Where pieces
 /// overlap, the newest wins.
-fn files(stripes: impl Iterator<Item = (StripeId, Vec<StripePiece>)>) -> BTreeMap<Ino, Vec<Run>> {
+pub(super) fn files(
+    stripes: impl Iterator<Item = (StripeId, Vec<StripePiece>)>,
+) -> BTreeMap<Ino, Vec<Run>> {
     let mut runs: Vec<(Ino, Run)> = Vec::new();
     for (stripe, pieces) in stripes {
         runs.extend(pieces.iter().filter(|piece| !piece.ino.is_past()).map(|piece| {

@@ -9,7 +9,7 @@
 //! files and the location of their data in the stripes. The backup may not fit in memory, so it is
 //! loaded into a store in the output directory, and then walked from the root ([`tree`]). Without
 //! any backup, the stripes still say which bytes of which inode they hold ([`hints`]), which yields
-//! files without names.
+//! files without names. The same hints locate the data that is [`newer`] than the backup.
 //!
 //! Each block is read from any intact copy, or decoded from the other shards if there is none. An
 //! unrecoverable range becomes a hole in the file, and is listed in a second file next to it
@@ -18,6 +18,7 @@
 
 mod hints;
 mod metadata;
+mod newer;
 mod output;
 mod stripes;
 #[cfg(test)]

@@ -76,6 +76,13 @@ impl Stripes {
         self.stripe(id).is_there()
     }
 
+    /// Returns the ID of each stripe of which any shard was found.
+    pub(super) fn ids(&self) -> impl Iterator<Item = StripeId> {
+        let stripes =
+            self.seen.chunk_by(|(one, _), (next, _)| one.shard.stripe == next.shard.stripe);
+        stripes.map(|shards| shards[0].0.shard.stripe)
+    }
+
     /// Returns the pieces of each wanted stripe, which costs the read of a head. Stripes without a
     /// readable shard are left out.
     pub(super) fn pieces(

@@ -20,6 +20,7 @@ use rustix::fs::{
 };
 
 use super::metadata::Backup;
+use super::newer::Newer;
 use super::output::Output;
 use super::{LOCKED, RescueError, Run, hints};
 use okapifs_monitor::namespace::backup::{self, Xattrs};
@@ -36,7 +37,9 @@ pub(super) fn restore(backup: &Backup, output: &mut Output<'_>) -> Result<(), Re
     let unfolded = backup.unfold(output.root, output.watch)?;
     output.summary.as_of = Some(backup.time);
     let (links, hints) = (HashMap::new(), None);
-    let root = Tree { read: unfolded.read(), output, links, hints }.fill()?;
+    let mut newer = Newer::find(unfolded.read(), output.stripes)?;
+    let root = Tree { read: unfolded.read(), output, links, hints, newer: &mut newer }.fill()?;
+    newer.save(output)?;
     // Removing the temporary store changes the root directory, so set its attributes afterwards.
     drop(unfolded);
     root.finish(output)
@@ -50,6 +53,7 @@ struct Tree<'t, 'a> {
     links: HashMap<Ino, (PathBuf, u64)>,
     /// The runs from the stripes' hints, loaded when the first missing stripe is noticed.
     hints: Option<BTreeMap<Ino, Vec<Run>>>,
+    newer: &'t mut Newer,
 }
 
 /// A directory that is being filled.
@@ -197,7 +201,8 @@ impl Tree<'_, '_> {
         let made = match inode.kind {
             FileKind::Regular => {
                 let (runs, uncertain) = self.runs(ino)?;
-                self.output.file(&path, inode.size, runs, &uncertain, inode.md5)?
+                let file = self.output.file(&path, inode.size, runs, &uncertain, inode.md5)?;
+                file.inspect(|file| self.newer.compare(ino, (file, &path), self.output.stripes))
             }
             _ => {
                 let mut inode = inode.clone();
