@@ -15,6 +15,7 @@ use crate::common::cluster::{Cluster, OKAPIFS, parse_json, send, text};
 use crate::common::daemons::{Mount, need_resend};
 use crate::common::mounts::{messages, shell, two_mounts};
 use crate::common::runner::tests;
+use crate::common::tools::with_fake_clock;
 use crate::common::{wait_for, wait_until};
 
 tests![
@@ -22,6 +23,7 @@ tests![
     top_finds_the_busy_program_and_mounts_report_only_to_viewers,
     watch_prints_each_change_with_its_plain_name,
     touches_wake_a_watcher_and_change_nothing,
+    a_gap_wakes_the_top_directory_even_if_no_ctime_is_recent,
     moved_directories_stay_visible_beside_touches,
     who_and_watch_find_the_files_of_a_mount_with_inode32,
 ];
@@ -38,11 +40,14 @@ struct Script {
 
 impl Script {
     fn start(cluster: &Cluster, dir: &Path, script: &str) -> Self {
+        Self::start_in(Command::new("sh"), cluster, dir, script)
+    }
+
+    fn start_in(mut sh: Command, cluster: &Cluster, dir: &Path, script: &str) -> Self {
         let (output, log) = tempfile::NamedTempFile::new_in(cluster.scratch())
             .expect("created")
             .keep()
             .expect("kept");
-        let mut sh = Command::new("sh");
         sh.args(["-ec", &format!("exec 2>&1; {script}")]).current_dir(dir).stdout(output);
         sh.env("ODD", ODD).env("OKAPIFS", OKAPIFS).env("SCRATCH", cluster.scratch());
         sh.env("CLUSTER", cluster.root());
@@ -163,6 +168,39 @@ fn watch_prints_each_change_with_its_plain_name() {
     watchers[1].wait_for("was moved, removed or unmounted");
 }
 
+fn assert_wakes(watched: &Path, name: &str, change: &dyn Fn()) {
+    let events =
+        File::from(inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).expect("created"));
+    inotify::add_watch(&events, watched, WatchFlags::ATTRIB).expect("added");
+    change();
+    let buffer = &mut [MaybeUninit::uninit(); 4096];
+    let mut reader = inotify::Reader::new(events, buffer);
+    wait_for(&format!("an event for {}/{name}", watched.display()), PATIENCE, || {
+        (reader.next().ok()?.file_name().unwrap_or_default().to_str() == Ok(name)).then_some(())
+    });
+}
+
+/// A restart of the monitor ends its recording, so only a walk can find this change.
+fn miss(cluster: &Cluster, notifier: &Script, change: impl FnOnce()) {
+    send(notifier.child.id(), libc::SIGSTOP);
+    change();
+    send(cluster.unit_pid("monitor-1"), libc::SIGKILL);
+    wait_for("the monitor's end", PATIENCE, || {
+        (!cluster.okapifs(&["events"]).status.success()).then_some(())
+    });
+    cluster.up();
+    send(notifier.child.id(), libc::SIGCONT);
+}
+
+/// To a watcher whose clock is ahead, a write looks as old as one that is replayed after a day.
+fn a_gap_wakes_the_top_directory_even_if_no_ctime_is_recent() {
+    let (cluster, a, b) = two_mounts();
+    let script = "NO_FAKE_STAT=1 FAKETIME=+1d exec $OKAPIFS watch . --inotify";
+    let notifier = Script::start_in(with_fake_clock("sh"), &cluster, &b, script);
+    notifier.wait_for("watching");
+    assert_wakes(&b, "", &|| miss(&cluster, &notifier, || drop(shell(&a, "echo x > f; sync f"))));
+}
+
 fn touches_wake_a_watcher_and_change_nothing() {
     need_resend();
     let (mut cluster, a, b) = two_mounts();
@@ -170,16 +208,7 @@ fn touches_wake_a_watcher_and_change_nothing() {
     let notifier = Script::start(&cluster, &b, "exec $OKAPIFS watch . --inotify");
     notifier.wait_for("watching");
     let wakes = |watched: &str, name: &str, change: &dyn Fn()| {
-        let events = File::from(
-            inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).expect("created"),
-        );
-        inotify::add_watch(&events, b.join(watched), WatchFlags::ATTRIB).expect("added");
-        change();
-        let buffer = &mut [MaybeUninit::uninit(); 4096];
-        let mut reader = inotify::Reader::new(events, buffer);
-        wait_for(&format!("an event for {watched}/{name}"), PATIENCE, || {
-            (reader.next().ok()?.file_name().unwrap_or_default().to_str() == Ok(name)).then_some(())
-        });
+        assert_wakes(&b.join(watched), name, change);
     };
     let run = |line: &str| drop(shell(&a, line));
     wakes("d", "", &|| run("rm d/gone"));
@@ -199,17 +228,7 @@ fn touches_wake_a_watcher_and_change_nothing() {
     wakes("d", "new", &|| run("mkdir d/new"));
     assert_eq!(feed.wait_for("d/new").lines().filter(|line| line.contains("  ")).count(), 1);
 
-    // A restart of the monitor ends its recording, so only a walk can find this change.
-    send(notifier.child.id(), libc::SIGSTOP);
-    wakes("d", "missed", &|| {
-        run("mkdir d/missed; sync d");
-        send(cluster.unit_pid("monitor-1"), libc::SIGKILL);
-        wait_for("the monitor's end", PATIENCE, || {
-            (!cluster.okapifs(&["events"]).status.success()).then_some(())
-        });
-        cluster.up();
-        send(notifier.child.id(), libc::SIGCONT);
-    });
+    wakes("d", "missed", &|| miss(&cluster, &notifier, || run("mkdir d/missed; sync d")));
     feed.wait_for("changes were missed");
     let read_only = cluster.mount_root_with("ro");
     shows(&cluster, &["watch", "--inotify", &read_only.to_string_lossy()], &["mounted read-only"]);

@@ -105,7 +105,8 @@ impl Notifier {
         Ok(())
     }
 
-    /// Treats every inode with a recent ctime as changed.
+    /// Treats every inode with a recent ctime as changed. A replayed write keeps its old ctime, so
+    /// the top directory is touched too, which makes programs look for changes themselves.
     fn walk(&mut self) -> anyhow::Result<()> {
         print::note(format_args!(
             "changes were missed; looking for them in {}",
@@ -143,6 +144,7 @@ impl Notifier {
                 self.touch(dir)?;
             }
         }
+        self.touch(Path::new(""))?;
         self.next_walk = Instant::now() + WALK_INTERVAL;
         Ok(())
     }
