@@ -94,9 +94,7 @@ impl Reconnector {
         }
         state.grant.replay().filter(|replay| replay.is_based_on(attr.dv))?;
         let mut replay = self.flusher.take_replay(&mut state)?;
-        if let Some(base) = &state.base {
-            replay.yield_mtime(base, &attr);
-        }
+        replay.yield_mtime(state.base.as_ref(), &attr);
         let overtaken = replay.attrs.as_ref().filter(|attrs| !attrs.survive_over(&attr));
         sometimes!("data is replayed");
         if replay.held_by != Some(session) {

@@ -88,10 +88,12 @@ impl Replay {
     }
 
     /// Drops the time of the writes if another client has set the mtime after them. `was` is this
-    /// client's last view of the monitors' attributes.
-    pub(crate) fn yield_mtime(&mut self, was: &Attr, is: &Attr) {
-        // The ctime excludes an earlier change of our own whose reply was lost.
-        self.mtime.take_if(|written| is.mtime != was.mtime && is.ctime > *written);
+    /// client's last view of the monitors' attributes, which a restart forgets.
+    pub(crate) fn yield_mtime(&mut self, was: Option<&Attr>, is: &Attr) {
+        self.mtime.take_if(|written| {
+            // The ctime excludes an earlier change of our own whose reply was lost.
+            was.map_or(is.mtime > *written, |was| is.mtime != was.mtime) && is.ctime > *written
+        });
     }
 
     pub fn is_empty(&self) -> bool {

@@ -9,7 +9,7 @@ use crate::faults::{Fault, Kind};
 use crate::files::Files;
 use crate::run::scenario;
 use okapifs_client::fs::SetAttr;
-use okapifs_protocol::types::Errno;
+use okapifs_protocol::types::{Attr, Errno, Timestamp};
 
 pub(super) async fn chmod(files: &Files, path: &str, mode: u16) {
     let ino = files.stat(path).await.unwrap().ino;
@@ -39,6 +39,26 @@ fn a_replay_applies_a_prefix_of_the_names_and_modes() {
         assert_eq!(replay_after(cluster, "a", other.list("a")).await, (0o775, both()));
         assert_eq!(replay_after(cluster, "b", other.mkdir("b/last")).await, (0o700, both()));
         assert_eq!(replay_after(cluster, "c", chmod(&other, "c", 0o777)).await, (0o777, vec![]));
+    });
+}
+
+#[test]
+fn a_write_that_is_replayed_after_a_crash_keeps_a_later_mtime() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (files, other) = (Files::on(cluster, 1), Files::on(cluster, 2));
+        files.write_synced("file", b"old").await.unwrap();
+        let Attr { ino, mtime, .. } = files.stat("file").await.unwrap();
+        files.write_at(files.open("file").await.unwrap(), 0, b"new").await.unwrap();
+        let mtime = Timestamp { seconds: mtime.seconds + 5, ..mtime };
+        let touch = SetAttr { mtime: Some(mtime), ..SetAttr::default() };
+        let meanwhile = async {
+            Fault::new(Kind::Crash, &["mount-1"]).during(cluster, async {}).await;
+            other.call(move |fs| async move { fs.setattr(ino, touch).await }).await.unwrap();
+        };
+        Fault::new(Kind::Cut, &["mount-1"]).during(cluster, meanwhile).await;
+        files.sync().await.unwrap();
+        assert_eq!(other.read("file").await.unwrap(), b"new");
+        assert_eq!(other.stat("file").await.unwrap().mtime, mtime);
     });
 }
 
