@@ -48,7 +48,8 @@ pub(super) fn create(
                 Ok((attr, handle)) => {
                     if exclusive {
                         my.fs.created_exclusively(attr.ino, || fences::group_of(thread));
-                        if let Err(errno) = my.guard_pid_file((&name, attr.ino), thread).await {
+                        if let Err(errno) = my.guard_pid_file((dir, &name), attr.ino, thread).await
+                        {
                             my.fs.release(handle).await;
                             return reply.error(errno);
                         }

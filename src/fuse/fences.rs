@@ -108,7 +108,7 @@ impl Shared {
     }
 
     /// Returns the inode numbers under which `/proc` may show a file.
-    fn numbers(&self, ino: Ino) -> [u64; 2] {
+    pub(super) fn numbers(&self, ino: Ino) -> [u64; 2] {
         [self.nodes.node(ino).0, ino.narrow()]
     }
 
@@ -123,11 +123,7 @@ impl Shared {
         let (lost, lineage) = (self.lost(), proc::lineage(thread));
         let is_fenced = (thread == 0 && lost != Lost::default())
             || lineage.iter().filter_map(|pid| group_of(*pid)).any(|it| lost.groups.contains(&it))
-            || lost
-                .handles
-                .keys()
-                .filter_map(|it| self.pid_files.server_of(*it))
-                .any(|it| lineage.contains(&it))
+            || lost.handles.keys().any(|handle| self.guards_one_of(*handle, &lineage))
             || BTreeSet::from_iter(lost.handles.values())
                 .into_iter()
                 .any(|ino| self.holds(&lineage, *ino, &lost));

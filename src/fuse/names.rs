@@ -7,6 +7,7 @@ use super::answer::{answer, or_refuse};
 use super::attempts::Attempts;
 use super::inode_table::NameKey;
 use super::metrics::Kind;
+use super::pid_files;
 use super::reader::Reader;
 use super::reply::Answer;
 use super::translate;
@@ -113,7 +114,11 @@ pub(super) fn rename(
                 my.keep_referred((thread, new_dir, new_name.clone())).await?;
             }
             let names = [(dir, name.as_slice()), (new_dir, new_name.as_slice())];
-            let renamed = my.fs.move_entries(names, mode, whiteout).await;
+            let moving = my.fs.move_entries(names, mode, whiteout);
+            let renamed = match names.into_iter().find(|(_, name)| *name == pid_files::NAME) {
+                Some(name) => Box::pin(my.unless_pid_file_is_in_use(thread, name, moving)).await,
+                None => moving.await,
+            };
             my.unless_removed(&[dir, new_dir], renamed).await
         };
         answer!(reply, renamed.await, |moved| {

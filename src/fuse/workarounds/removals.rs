@@ -132,8 +132,9 @@ impl Removals {
 
 impl Shared {
     /// Removes the name of an inode that is not a directory.
-    pub(crate) async fn unlink(&self, removal: Removal) -> Result<(), Errno> {
-        self.unless_pid_file_is_in_use((removal.1, &removal.2), self.remove_name(&removal)).await
+    pub(crate) async fn unlink(self: &Arc<Self>, removal: Removal) -> Result<(), Errno> {
+        let (thread, dir, name) = &removal;
+        self.unless_pid_file_is_in_use(*thread, (*dir, name), self.remove_name(&removal)).await
     }
 
     async fn remove_name(&self, removal: &Removal) -> Result<(), Errno> {

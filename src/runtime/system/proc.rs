@@ -9,7 +9,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use procfs::FromRead;
-use procfs::process::{Io, Stat, StatFlags, Status};
+pub use procfs::process::Stat;
+use procfs::process::{Io, StatFlags, Status};
 use rustix::fs::{AtFlags, CWD, Mode, StatxFlags, statx};
 
 /// Returns the directory of a process or thread. `id` may be `self`.
@@ -44,6 +45,11 @@ pub fn is_dead(stat: &Stat) -> bool {
 
 pub fn is_exiting(stat: &Stat) -> bool {
     stat.flags & StatFlags::PF_EXITING.bits() != 0
+}
+
+/// Returns true if a process still runs the program of the parent that forked it.
+pub fn is_fork(stat: &Stat) -> bool {
+    stat.flags & StatFlags::PF_FORKNOEXEC.bits() != 0
 }
 
 pub fn is_kernel_thread(id: u32) -> bool {
@@ -86,11 +92,20 @@ pub fn mapped_for_writing(id: impl Display, device: &str) -> Option<Vec<u64>> {
 pub fn open_files(id: impl Display, device: &str, access: Mode) -> Option<Vec<u64>> {
     let inode = |entry: fs::DirEntry| {
         entry.metadata().ok().filter(|link| Mode::from_raw_mode(link.mode()).contains(access))?;
-        let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
-        let file = statx(CWD, entry.path(), flags, StatxFlags::INO).ok()?;
-        (format!("{}:{}", file.stx_dev_major, file.stx_dev_minor) == device).then_some(file.stx_ino)
+        inode_on(device, &entry.path())
     };
     Some(fs::read_dir(dir(id).join("fd")).ok()?.flatten().filter_map(inode).collect())
+}
+
+/// Like [`open_files`], for a process's working directory.
+pub fn working_directory(id: impl Display, device: &str) -> Option<u64> {
+    inode_on(device, &dir(id).join("cwd"))
+}
+
+fn inode_on(device: &str, link: &Path) -> Option<u64> {
+    let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
+    let file = statx(CWD, link, flags, StatxFlags::INO).ok()?;
+    (format!("{}:{}", file.stx_dev_major, file.stx_dev_minor) == device).then_some(file.stx_ino)
 }
 
 /// Returns the process of a thread, and then its ancestors.
