@@ -108,6 +108,6 @@ fn conclude(summary: &Summary, out: &Path) {
         print::line(format_args!("{}, see above", counted(summary.lacking, "other problem")));
     }
     if summary.is_complete() {
-        print::line("nothing is missing");
+        print::line("nothing is missing from that state");
     }
 }

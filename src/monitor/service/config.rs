@@ -117,9 +117,9 @@ pub enum RunError {
         "this monitor was retired by `okapifs recover`, and the cluster goes on with the monitor at {successor}: keep {} until you have checked your files, then remove it", .dir.display()
     )]
     Retired { successor: String, dir: PathBuf },
-    /// It is the only voter, and has forgotten changes that another member has seen.
+    /// It has led, and has forgotten changes that another member has seen.
     #[error(
-        "this monitor has forgotten changes that the cluster has acknowledged, as after a rollback of its machine or a restore from a backup: run `okapifs recover`, which goes on from the newest copy of the metadata"
+        "this monitor has forgotten changes that the cluster has acknowledged, as after a rollback of its machine or a restore from a backup: run `okapifs recover`, which goes on from the newest copy of the metadata, or `okapifs monitor replace` if the other monitors have a quorum"
     )]
     Outdated,
     /// The other monitors refuse to admit this one.
