@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::programs::{Program, Work, is_no_space};
-use super::site::{DATABASE_MACHINE, DISK_MIB, MACHINES, PHOTO_MACHINE, Site, install_on};
+use super::site::{DATABASE_MACHINE, DISK_MIB, LAPTOP, MACHINES, PHOTO_MACHINE, Site, install_on};
 use crate::common::cluster::{OKAPIFS, pids_in, send, success};
 use crate::common::daemons::kill_all;
 use crate::common::disks::{remount, shut_down, unmount};
@@ -16,8 +16,14 @@ use crate::common::nodes::SLOW;
 use crate::common::releases::LEVEL;
 use crate::common::wait_until;
 
-pub(super) const TROUBLES: [fn(&mut Site); 5] =
-    [replace_a_dead_disk, block_a_port, suspend_a_mount, reboot_a_machine, cut_the_power];
+pub(super) const TROUBLES: [fn(&mut Site); 6] = [
+    shut_down_offline,
+    replace_a_dead_disk,
+    block_a_port,
+    suspend_a_mount,
+    reboot_a_machine,
+    cut_the_power,
+];
 
 const SLEEP: Duration = Duration::from_secs(60);
 
@@ -50,6 +56,20 @@ pub(super) fn fill_four_fifths(site: &mut Site) {
         site.films.round().expect("the film fits");
     }
     site.wait_until_healthy();
+}
+
+fn shut_down_offline(site: &mut Site) {
+    site.announce("the laptop leaves the network, and shuts down");
+    let mnt = site.mount_laptop();
+    shell(&mnt, "mkdir trip; seq 50000 > trip/notes");
+    site.machines.net().cut(LAPTOP);
+    site.announce(site.unmount_laptop().trim());
+    site.check_programs();
+    std::thread::sleep(Duration::from_secs(site.random.below(SLEEP.as_secs())));
+    site.machines.net().heal();
+    site.mount_laptop();
+    shell(&site.machines.mountpoint(PHOTO_MACHINE), "seq 50000 | cmp - trip/notes");
+    site.unmount_laptop();
 }
 
 fn replace_a_dead_disk(site: &mut Site) {

@@ -1,7 +1,7 @@
-//! A year of a small cluster in one test: an upgrade from the previous release, five kinds of trouble
+//! A year of a small cluster in one test: an upgrade from the previous release, six kinds of trouble
 //! while it is 80 % full, and finally full disks.
 //!
-//! The [`site`] has four machines with unequal disks. Its [`programs`] and a scheduled mirror run
+//! The [`site`] has four machines with unequal disks, and a laptop. Its [`programs`] and a scheduled mirror run
 //! all the time. In each of the [`events`], the operator runs only commands that `okapifs status` or
 //! the manual gives. A seed draws the order of the troubles, and the machines that they strike.
 
@@ -24,7 +24,7 @@ tests![a_year_of_trouble_loses_nothing];
 const SEEDS: &str = "OKAPIFS_YEAR_SEEDS";
 
 fn a_year_of_trouble_loses_nothing() {
-    need(&["sqlite3", "xfs_io"]);
+    need(&["sqlite3", "xfs_io", "python3"]);
     let release = previous_program();
     let mut failed = Vec::new();
     for seed in seeds(SEEDS, 5) {
@@ -42,6 +42,7 @@ fn a_year_of_trouble_loses_nothing() {
 fn live_a_year(site: &mut Site) {
     let checksums = site.take_snapshot();
     events::upgrade(site);
+    site.use_new_features();
     site.check_programs();
     events::fill_four_fifths(site);
     site.check_programs();
@@ -52,6 +53,7 @@ fn live_a_year(site: &mut Site) {
         troubles.swap_remove(next)(site);
         site.wait_until_healthy();
         site.check_programs();
+        site.check_quota();
     }
 
     events::fill_up_and_add_a_disk(site);

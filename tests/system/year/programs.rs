@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use crate::common::cluster::{success, text};
 use crate::common::files::Random;
+use crate::common::mounts::{read_line, shell};
 use crate::common::nodes::SLOW;
 use crate::common::wait_for;
 
@@ -144,6 +145,61 @@ impl Work for Database {
         let rows: Vec<u64> = rows.lines().map(|row| row.parse().expect("a number")).collect();
         let lost = self.committed.iter().find(|number| rows.binary_search(number).is_err());
         assert_eq!(lost, None, "a committed row is lost");
+    }
+}
+
+/// Counts in its own eight bytes of a page, which another machine has mapped too.
+pub(super) struct Counter {
+    mnt: PathBuf,
+    slot: usize,
+    python: Option<Child>,
+    last: u64,
+    synced: u64,
+}
+
+impl Counter {
+    const FILE: &str = "counters";
+    const SCRIPT: &str = r#"exec python3 -uc '
+import mmap, os, struct, sys
+page = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)
+for line in sys.stdin:
+    try:
+        struct.pack_into("<Q", page, *map(int, line.split()))
+        page.flush()
+        print("synced")
+    except OSError as error:
+        print(error)' "$0" 2>&1"#;
+
+    pub(super) fn new(mnt: &Path, slot: usize) -> Self {
+        Self { mnt: mnt.to_owned(), slot, python: None, last: 0, synced: 0 }
+    }
+}
+
+impl Work for Counter {
+    fn round(&mut self) -> Result<(), String> {
+        let python =
+            self.python.get_or_insert_with(|| spawn(Self::SCRIPT, &self.mnt.join(Self::FILE)));
+        self.last += 1;
+        let input = python.stdin.as_mut().expect("piped");
+        writeln!(input, "{} {}", 8 * self.slot, self.last).map_err(|error| error.to_string())?;
+        let said = read_line(python);
+        if said != "synced\n" {
+            return Err(format!("python3: {said:?}"));
+        }
+        self.synced = self.last;
+        Ok(())
+    }
+
+    fn close(&mut self) {
+        if let Some(mut python) = self.python.take() {
+            python.wait().expect("it ends with its input");
+        }
+    }
+
+    fn assert_intact(&self, mnt: &Path) {
+        let found = shell(mnt, &format!("od -An -tu8 -N8 -j{} {}", 8 * self.slot, Self::FILE));
+        let found: u64 = found.trim().parse().expect("a number");
+        assert!((self.synced..=self.last).contains(&found), "{found} instead of {}", self.synced);
     }
 }
 
