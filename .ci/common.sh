@@ -7,7 +7,7 @@ umask 022
 # The script's opening comment is its help, and lists its parts.
 help=$(awk 'NR > 1 { if (!/^#/) exit; print substr($0, 3) }' "$0")
 for part; do
-    if [[ ! $part =~ ^[a-z]+$ || $help != *$'\n'"  $part "* ]]; then
+    if [[ ! $part =~ ^[a-z0-9]+$ || $help != *$'\n'"  $part "* ]]; then
         echo "$help" >&2
         exit 2
     fi
@@ -86,7 +86,7 @@ built() {
 
 # unit_tests CRATE FILTER [LAUNCHER]...: fails if the filter matches no test, which the runner would accept.
 unit_tests() {
-    if ! "$(built "lib:okapifs_$1")" --list "$2" | grep ': test$' > /dev/null; then
+    if ! "${@:3}" "$(built "lib:okapifs_$1")" --list "$2" | grep ': test$' > /dev/null; then
         echo "no unit test of $1 matches $2: correct the filter in $0" >&2
         return 1
     fi
