@@ -6,8 +6,9 @@
 //! detect this by itself. However, each server reports the ids that it has [witnessed](Witnessed)
 //! when it registers, and an id that this state cannot have produced must come from a later one.
 //!
-//! That same command then begins a new **incarnation**. Every counter jumps to the incarnation's
-//! first number, which is beyond any id ever assigned. All sessions end, because they may have
+//! A leader that can compare the two states stops (`service/leader/rollback.rs`). Otherwise that
+//! same command begins a new **incarnation**. Every counter jumps to the incarnation's first
+//! number, which is beyond any id ever assigned. All sessions end, because they may have
 //! leased ids before the problem was detected. Their clients open new sessions and discard their
 //! caches. A process that has seen an id from an earlier incarnation can tell from a new id that
 //! the history may have forked. Servers then delete nothing, and backups start again.
