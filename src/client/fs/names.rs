@@ -188,13 +188,17 @@ impl Fs {
     pub async fn link(&self, ino: Ino, parent: Ino, name: &[u8]) -> Result<Attr, Errno> {
         self.may_create(name)?;
         self.may_change_name((parent, name)).await?;
-        if let Some(file) = self.files.find(ino) {
-            // The file may have no name yet. Keep its data even if it is closed before the reply
-            // arrives.
-            file.change().gone = false;
-        }
+        // The file may have no name yet. Keep its data even if it is closed before the reply arrives.
+        let nameless = self.files.find(ino).filter(|file| std::mem::take(&mut file.change().gone));
         let op = Op::Link { ino, parent, name: name.to_vec() };
-        self.change_inode(ino, &[(parent, name)], &op).await
+        let linked = self.change_inode(ino, &[(parent, name)], &op).await;
+        // Some errors leave the outcome open, so the monitors are asked.
+        if let Some(file) = nameless.filter(|_| linked.is_err())
+            && self.attr(ino).await.is_ok_and(|attr| attr.nlink == 0)
+        {
+            file.change().gone = true;
+        }
+        linked
     }
 
     /// Removes a name of an inode that is not a directory.

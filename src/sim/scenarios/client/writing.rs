@@ -16,7 +16,7 @@ use okapifs_client::fs::{Allocate, Changed, SetAttr};
 use okapifs_client::write::admission::{Admission, Demand};
 use okapifs_client::write::freeze::{StripeBuilder, Which};
 use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
-use okapifs_protocol::types::{Attr, Errno, Timestamp, VolumeId};
+use okapifs_protocol::types::{Attr, Errno, Ino, Timestamp, VolumeId};
 use okapifs_runtime::random::Random;
 use okapifs_runtime::sim::SeededRandom;
 
@@ -28,6 +28,7 @@ stories! { files_read_as_they_were_written:
     partial_blocks_are_completed_from_committed_data,
     a_range_is_cloned_within_its_file,
     a_truncated_range_reads_as_zeros,
+    a_file_that_gets_no_name_is_discarded_at_its_close,
     an_explicit_mtime_overrides_earlier_writes,
     closing_a_rewritten_file_starts_its_commit,
     fallocate_needs_space_only_for_new_bytes,
@@ -41,6 +42,16 @@ stories! { files_read_as_they_were_written:
 
 stories! { a_copy_starves_no_other_file:
     overdue_data_takes_turns_with_full_stripes,
+}
+
+/// A restarted mount would otherwise report the data as lost.
+async fn a_file_that_gets_no_name_is_discarded_at_its_close(client: &Client<'_>) {
+    let (ino, handle) = client.create_in(Ino::ROOT, "nameless").await;
+    client.fs.unlink(Ino::ROOT, b"nameless").await.unwrap();
+    client.write(handle, 0, b"scratch").await;
+    assert_eq!(client.fs.link(ino, Ino::ROOT, b"again").await, Err(Errno::NotFound));
+    client.fs.release(handle).await;
+    assert!(client.fs.journal().unsaved_data().is_empty());
 }
 
 async fn overdue_data_takes_turns_with_full_stripes(client: &Client<'_>) {
