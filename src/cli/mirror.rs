@@ -147,7 +147,11 @@ fn restore(restore: &Restore<'_>, json: bool) -> anyhow::Result<()> {
     let status = print::Status::default();
     let report = restore.run(&|line| status.show(line))?;
     drop(status);
-    print_result(report, &restore.directory, "is restored", json)
+    print_result(report, &restore.directory, "is restored", json)?;
+    print::note(
+        "to continue this mirror from the restored files, add --new-source to its next run",
+    );
+    Ok(())
 }
 
 /// Refuses the `host:path` of rsync and rclone, which would name a new local directory.

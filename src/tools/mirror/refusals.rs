@@ -156,6 +156,13 @@ fn seems_unmounted(dir: &Path, fstab: &str, device: impl Fn(&Path) -> Option<u64
 /// Refuses a source that does not continue the mirror's base, unless the user accepts it.
 pub(super) fn check_new_source(job: &Job<'_>, base: Origin, now: Origin) -> anyhow::Result<()> {
     let (source, destination) = (quoted(&job.source), quoted(&job.destination));
+    // A new cluster that has no files yet must not empty the backup of a lost one.
+    ensure!(
+        base.cluster == now.cluster || job.new_source && !Dir::open(&job.source)?.names()?.is_empty(),
+        Trouble::OtherSource.with(format!(
+            "{destination} is a mirror of another cluster: first get its files back with `okapifs mirror --restore {destination} {source}`, and then add --new-source; or choose another destination"
+        ))
+    );
     ensure!(
         job.new_source || base.is_same_directory(now),
         Trouble::OtherSource.with(format!(

@@ -63,6 +63,14 @@ pub(super) fn a_destroyed_cluster_returns_with_its_ten_volumes() {
     let (copy, expected) = (new.scratch().join("copy"), volumes(&old));
     assert_eq!(expected.len(), 10);
     mirror(&old.mnt(), &copy, &[]);
+    for flags in [&[][..], &["--new-source"]] {
+        mirror_fails(
+            &new.mnt(),
+            &copy,
+            flags,
+            "first get its files back with `okapifs mirror --restore",
+        );
+    }
     assert_mirrored(&old.mnt(), &copy);
     drop(old);
 
