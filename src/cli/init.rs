@@ -141,7 +141,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     ));
     if address.is_loopback() {
         print::line(format_args!(
-            "no other machine can reach {}, a loopback address: if other machines will join, create the cluster again, and give --listen this machine's IP address on your network",
+            "no other machine can reach {}, a loopback address: before other machines join, run `okapifs down`, and set this machine's address on your network as docs/monitors.md shows under \"Changing a machine's IP address\"",
             address.monitor()
         ));
     }

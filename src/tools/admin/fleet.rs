@@ -49,7 +49,7 @@ fn note(key: &str) -> Option<String> {
                 .to_owned(),
         ),
         NO_SENTINEL => Some(format!(
-            "sync(2) does not reach a mount on {}: its log says why; use `okapifs sync` there",
+            "sync(2) does not reach a mount on {}: its log (usually in /run/okapifs) says why; use `okapifs sync` there",
             key.splitn(3, ' ').last()?.trim_matches('"')
         )),
         _ => None,

@@ -44,6 +44,6 @@ pub fn table(mirrors: &[Mirror]) -> Vec<Vec<String>> {
             mirror.trouble.clone().unwrap_or_default(),
         ]
     };
-    let heading = tables::row(["MIRROR", "OF", "AT", "AGE", "EVERY", "TROUBLE"]);
+    let heading = tables::row(["MIRROR", "OF", "TO", "AGE", "EVERY", "TROUBLE"]);
     std::iter::once(heading).chain(mirrors.iter().map(row)).collect()
 }

@@ -49,7 +49,7 @@ pub async fn set(
 ) -> anyhow::Result<()> {
     ensure!(
         admin.status().await?.level >= OWNER_QUOTA_LEVEL,
-        "quotas for users and groups need a newer okapifs: upgrade the machines that `okapifs status` names"
+        "quotas for users and groups need compatibility level 7: upgrade the machines that `okapifs status` names, and remove any `hold_level`"
     );
     admin.have_done(&admin::Request::Quotas(Request::Set { directory, account, change })).await?;
     loop {
