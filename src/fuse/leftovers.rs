@@ -63,7 +63,7 @@ async fn forget(mine: &Shared, node: INodeNo, lookups: u64) {
     let mut handles = mine.fs.handles_of(ino);
     // The handle of a resent `create` exists before the kernel knows its file.
     handles.retain(|handle| !mine.fs.session.requests.is_waiting(handle.0));
-    handles.retain(|handle| !mine.pid_files.has(*handle));
+    handles.retain(|handle| mine.pid_files.get(*handle).is_none());
     if mine.known.lookups(node) == lookups {
         mine.forget(node, lookups);
         for handle in handles {

@@ -104,6 +104,7 @@ mod names;
 mod nfs;
 mod notify;
 mod opening;
+mod pid_file_table;
 mod pid_files;
 mod pieces;
 mod privileges;

@@ -18,7 +18,7 @@ use super::inode_table::InodeTable;
 use super::invalidate::Invalidation;
 use super::moved_dir_table::MovedDirs;
 use super::notify::Notifier;
-use super::pid_files::PidFiles;
+use super::pid_file_table::PidFiles;
 use super::pieces::Pieces;
 use super::retries::Retries;
 use super::squash::Squash;

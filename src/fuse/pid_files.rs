@@ -15,14 +15,12 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bincode::{Decode, Encode};
-use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::mount_state::Shared;
+use super::pid_file_table::Server;
 use okapifs_client::fs::{Handle, Lock, OpenMode};
 use okapifs_client::journal::requests::{is_resent, without_receipts};
-use okapifs_client::journal::{Journal, JournaledMap, tables};
 use okapifs_protocol::types::{Errno, FileKind, Ino, LockKind, LockMode, LockOwner, LockRange};
 use okapifs_runtime::system::proc::{self, Stat};
 use okapifs_runtime::task;
@@ -35,40 +33,6 @@ const OWNER: LockOwner = LockOwner(u64::MAX - 2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a refused mount gives the holder to notice that its server has just ended.
 const RELEASE_TIME: Duration = Duration::from_millis(1500);
-
-/// A process that has created a PID file.
-#[derive(Clone, Copy, PartialEq, Debug, Encode, Decode)]
-struct Server {
-    dir: Ino,
-    file: Ino,
-    pid: u32,
-    /// Distinguishes it from a later process with the same ID.
-    start_time: u64,
-}
-
-tables!(PidFiles: u64 => Server);
-
-/// The running servers, by the handles that hold their locks.
-pub(super) struct PidFiles(Mutex<JournaledMap<Server>>);
-
-impl PidFiles {
-    pub(super) fn new(journal: &Journal) -> Self {
-        Self(Mutex::new(JournaledMap::new(journal)))
-    }
-
-    pub(super) fn inherit(&self) {
-        self.0.lock().inherit();
-    }
-
-    pub(super) fn has(&self, handle: Handle) -> bool {
-        self.0.lock().contains_key(&handle.0)
-    }
-
-    fn find(&self, file: Ino) -> Option<(Handle, Server)> {
-        let all = self.0.lock();
-        all.iter().find(|(_, it)| it.file == file).map(|(handle, it)| (Handle(*handle), *it))
-    }
-}
 
 /// Describes a process if it is alive and runs PostgreSQL.
 fn postgres(pid: u32) -> Option<Stat> {
@@ -90,7 +54,7 @@ impl Shared {
             None => {
                 let server = Server { dir, file, pid, start_time: process.starttime };
                 let handle = self.open_to_lock(file).await?;
-                self.pid_files.0.lock().insert(handle.0, server);
+                self.pid_files.insert(handle, server);
                 task::spawn(release_after(Arc::downgrade(self), handle, server));
                 handle
             }
@@ -160,14 +124,14 @@ impl Shared {
 
     /// Watches the servers for which an earlier process has taken locks.
     pub(super) fn watch_inherited_servers(self: &Arc<Self>) {
-        for (handle, server) in self.pid_files.0.lock().iter() {
-            task::spawn(release_after(Arc::downgrade(self), Handle(*handle), *server));
+        for (handle, server) in self.pid_files.all() {
+            task::spawn(release_after(Arc::downgrade(self), handle, server));
         }
     }
 
     /// Returns true if the mount holds a handle for a server to which one of these processes belongs.
     pub(super) fn guards_one_of(&self, handle: Handle, processes: &[u32]) -> bool {
-        let server = self.pid_files.0.lock().get(&handle.0).copied();
+        let server = self.pid_files.get(handle);
         server.is_some_and(|server| processes.iter().any(|pid| self.belongs_to(server, *pid)))
     }
 
@@ -198,7 +162,7 @@ async fn release_after(shared: Weak<Shared>, handle: Handle, server: Server) {
         let Some(shared) = shared.upgrade() else { return };
         if !shared.is_running(server).await {
             shared.fs.release(handle).await;
-            shared.pid_files.0.lock().remove(handle.0);
+            shared.pid_files.remove(handle);
             return;
         }
     }
