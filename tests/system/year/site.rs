@@ -216,6 +216,7 @@ impl Site {
         self.mirror(&[]);
         let mut diff = Command::new("diff");
         success(diff.args(["-r", "--exclude=.okapifs-mirror"]).args([mnt, self.copy()]));
+        self.unmount_laptop();
         self.machines.have_done(1, &["check", "--data"]);
         self.wait_until_healthy();
     }
