@@ -65,6 +65,7 @@ fn shut_down_offline(site: &mut Site) {
     site.machines.net().cut(LAPTOP);
     site.announce(site.unmount_laptop().trim());
     site.check_programs();
+    // The seed draws the length of the absence. Nothing is awaited here.
     std::thread::sleep(Duration::from_secs(site.random.below(SLEEP.as_secs())));
     site.machines.net().heal();
     site.mount_laptop();
