@@ -203,6 +203,10 @@ impl Plan {
             (Event::Died { orderly: true }, _) if unit.role == Role::Mount => {
                 machine.state = State::Ended;
             }
+            // This is how an administrator restarts a process.
+            (Event::Died { orderly: true }, State::Up(_)) if self.policy == Policy::Restart => {
+                machine.state = State::Due { at: now };
+            }
             (Event::Died { .. } | Event::NotStarted, _) => {
                 machine.fail(self.policy, now, random);
             }

@@ -195,8 +195,11 @@ fn an_unmounted_mount_is_not_restarted_until_a_refresh() {
     assert_eq!(node.tick(), ["mount-a: start 2"]);
     // A server is restarted even after a clean exit.
     let mut node = Node::running("server-1");
-    node.event("server-1", Event::Died { orderly: true });
-    assert_eq!(node.tick(), ["server-1: start 2"]);
+    for start in 2..5 {
+        node.event("server-1", Event::Died { orderly: true });
+        assert_eq!(node.tick(), [format!("server-1: start {start}")], "it is no failure");
+        node.event("server-1", Event::Ready);
+    }
 }
 
 #[test]
