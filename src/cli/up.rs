@@ -8,6 +8,7 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use anyhow::{anyhow, bail, ensure};
@@ -339,9 +340,13 @@ fn first_step(dir: &NodeDir, cluster: &find::Cluster) -> anyhow::Result<String> 
         if dir.process(&mount_unit(&mount.at).name).is_some() && fuse::is_seen(&mount.at)? {
             let user = std::env::var("SUDO_USER").unwrap_or_else(|_| "$USER".to_owned());
             let at = quoted(&mount.at);
+            let is_roots = mount.at.metadata().is_ok_and(|top| top.uid() == 0);
+            let own = format!(
+                "Root owns a new filesystem. To write to it without sudo: sudo chown {user} {at}\n"
+            );
             return Ok(format!(
-                "Root owns a new filesystem. To write to it without sudo: sudo chown {user} {at}\n\
-                 Try: cp -a /usr/share/doc {at}"
+                "{}Try: cp -a /usr/share/doc {at}",
+                if is_roots { &own } else { "" }
             ));
         }
     }
