@@ -147,16 +147,20 @@ impl MonitorLink {
         let mut number = 0;
         // Shared across targets, because each monitor refuses in turn while there is no leader.
         let mut pause = Backoff::ELECTION;
+        let mut is_outage_logged = false;
         loop {
             let target = targets.borrow_and_update().clone();
             self.served.send_if_modified(|served| served.take().is_some());
             let work = async {
                 match target {
                     Some(target) => {
+                        if std::mem::take(&mut is_outage_logged) {
+                            log::info!("the monitors are back");
+                        }
                         number += 1;
                         self.serve(target, number, &mut pause).await;
                     }
-                    None => self.log_outage().await,
+                    None => self.log_outage(&mut is_outage_logged).await,
                 }
             };
             tokio::select! {
@@ -182,15 +186,14 @@ impl MonitorLink {
         }
     }
 
-    /// Logs an outage while there is no target. Runs until it is cancelled.
-    async fn log_outage(&self) {
+    /// Logs an outage once, while there is no target. Runs until it is cancelled.
+    async fn log_outage(&self, is_logged: &mut bool) {
         let mut failure = self.links.failure();
         failure.mark_unchanged();
-        let mut outage = OutageLog::default();
         // This cannot fail, because `self` owns the sender.
         while failure.changed().await.is_ok() {
             if let Some(error) = &*failure.borrow_and_update()
-                && !std::mem::replace(&mut outage.0, true)
+                && !std::mem::replace(is_logged, true)
             {
                 log::warn!("no monitor can be reached, waiting: {error}");
             }
@@ -424,17 +427,5 @@ impl Monitors for MonitorLink {
 
     fn set_muted(&self, is_muted: bool) {
         self.is_muted.send_replace(is_muted);
-    }
-}
-
-/// Whether an outage has been logged. If so, dropping this logs the monitors' return.
-#[derive(Default)]
-struct OutageLog(bool);
-
-impl Drop for OutageLog {
-    fn drop(&mut self) {
-        if self.0 {
-            log::info!("the monitors are back");
-        }
     }
 }
