@@ -225,4 +225,7 @@ fn quotas_reveal_no_hidden_volume_and_no_user_outside_a_subtree() {
     assert_eq!(volumes(ALICE, mnt), ["/", "/public/open"]);
     let (_, guest) = &cluster.join_guest(&["--subtree", "/public"], "/public");
     assert_eq!(volumes(0, guest), ["/public/open"; 2]);
+    // A new user has no files yet.
+    succeeds(0, mnt, "okapifs volume create homes; okapifs quota set homes --each-user 2M");
+    assert_eq!(volumes(ALICE, mnt), ["/", "/homes", "/public/open"]);
 }

@@ -122,7 +122,7 @@ pub enum Request {
     /// below `dir`. Answered by the next [`Response::Rows`] in ascending order, or none at the end.
     List { dir: Ino, after: Option<(VolumeId, Account)> },
     /// Like [`Self::List`], for a user and these groups, as far as they have limits. A volume below
-    /// `dir` is omitted if the user cannot find it, or has neither files nor a quota of their own there.
+    /// `dir` is omitted if the user cannot find it.
     Own { dir: Ino, uid: u32, groups: Vec<u32> },
 }
 

@@ -9,7 +9,7 @@ use super::{lies_in, path, volume_of};
 use crate::store::{Read, StoreError};
 use okapifs_protocol::types::gates::User;
 use okapifs_protocol::types::{Ino, VolumeId};
-use okapifs_protocol::wire::quotas::{Account, Amount, Quota, Row};
+use okapifs_protocol::wire::quotas::{Account, Amount, Row};
 
 /// A reply ends with the row that brings it to about this size.
 const PAGE_BYTES: usize = 256 << 10;
@@ -90,10 +90,7 @@ pub(crate) fn own_quota_rows(
         }
         for &account in &accounts {
             let row = row(read, (volume, &path), account)?;
-            let is_involved =
-                row.quota != Quota::default() || row.used.is_some_and(|used| used.files > 0);
-            let is_shown = is_involved || Some(volume) == enclosing;
-            if row.limit != Amount::UNLIMITED && is_shown && bytes < PAGE_BYTES {
+            if row.limit != Amount::UNLIMITED && bytes < PAGE_BYTES {
                 rows.push(row);
                 bytes += ROW_BYTES + path.len();
             }
