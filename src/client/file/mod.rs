@@ -108,6 +108,8 @@ pub struct FileState {
     pub(crate) pin: Pin,
     /// The file's last name was removed, so nothing needs to be committed once it is closed.
     pub(crate) gone: bool,
+    /// How often this process has begun to give the file a name.
+    pub(crate) links_begun: u64,
     pub losses: FileLosses,
     pub(crate) used: Duration,
 }

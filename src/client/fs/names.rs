@@ -189,14 +189,22 @@ impl Fs {
         self.may_create(name)?;
         self.may_change_name((parent, name)).await?;
         // The file may have no name yet. Keep its data even if it is closed before the reply arrives.
-        let nameless = self.files.find(ino).filter(|file| std::mem::take(&mut file.change().gone));
+        let nameless = self.files.find(ino).and_then(|file| {
+            let mut state = file.change();
+            state.links_begun += 1;
+            let links = std::mem::take(&mut state.gone).then_some(state.links_begun);
+            drop(state);
+            links.map(|links| (file, links))
+        });
         let op = Op::Link { ino, parent, name: name.to_vec() };
         let linked = self.change_inode(ino, &[(parent, name)], &op).await;
         // Some errors leave the outcome open, so the monitors are asked.
-        if let Some(file) = nameless.filter(|_| linked.is_err())
+        if let Some((file, links)) = nameless.filter(|_| linked.is_err())
             && self.attr(ino).await.is_ok_and(|attr| attr.nlink == 0)
         {
-            file.change().gone = true;
+            // A later link may have given the file a name since.
+            let mut state = file.change();
+            state.gone |= state.links_begun == links;
         }
         linked
     }

@@ -7,16 +7,18 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use futures::future::join_all;
 use md5::{Digest, Md5};
-use tokio::join;
 use tokio::time::{sleep, timeout};
+use tokio::{join, select};
 
-use super::harness::{Client, content, soon, until};
-use super::tap::{Stage, is_commit};
+use super::harness::{Client, READ_WRITE, content, soon, until};
+use super::tap::{Stage, is_commit, ops};
+use crate::programs::ROOT;
 use okapifs_client::fs::{Allocate, Changed, SetAttr};
 use okapifs_client::write::admission::{Admission, Demand};
 use okapifs_client::write::freeze::{StripeBuilder, Which};
 use okapifs_protocol::types::limits::STRIPE_BYTES_MAX;
 use okapifs_protocol::types::{Attr, Errno, Ino, Timestamp, VolumeId};
+use okapifs_protocol::wire::mutations::Op;
 use okapifs_runtime::random::Random;
 use okapifs_runtime::sim::SeededRandom;
 
@@ -29,6 +31,7 @@ stories! { files_read_as_they_were_written:
     a_range_is_cloned_within_its_file,
     a_truncated_range_reads_as_zeros,
     a_file_that_gets_no_name_is_discarded_at_its_close,
+    a_failed_link_does_not_discard_a_file_that_the_next_one_names,
     an_explicit_mtime_overrides_earlier_writes,
     closing_a_rewritten_file_starts_its_commit,
     fallocate_needs_space_only_for_new_bytes,
@@ -52,6 +55,26 @@ async fn a_file_that_gets_no_name_is_discarded_at_its_close(client: &Client<'_>)
     assert_eq!(client.fs.link(ino, Ino::ROOT, b"again").await, Err(Errno::NotFound));
     client.fs.release(handle).await;
     assert!(client.fs.journal().unsaved_data().is_empty());
+}
+
+async fn a_failed_link_does_not_discard_a_file_that_the_next_one_names(client: &Client<'_>) {
+    client.create_in(Ino::ROOT, "taken").await;
+    let created = client.fs.create_nameless(ROOT, Ino::ROOT, 0o644, READ_WRITE, true);
+    let (Attr { ino, .. }, handle) = created.await.unwrap();
+    client.write(handle, 0, b"draft").await;
+    let hold_link =
+        |stage| client.tap.hold(stage, |call| ops(call).any(|op| matches!(op, Op::Link { .. })));
+    let mut first = Box::pin(client.fs.link(ino, Ino::ROOT, b"taken"));
+    let mut second = Box::pin(client.fs.link(ino, Ino::ROOT, b"free"));
+    let refusal = select! { held = hold_link(Stage::Reply) => held, _ = &mut first => panic!() };
+    let request = select! { held = hold_link(Stage::Request) => held, _ = &mut second => panic!() };
+    drop(refusal);
+    assert_eq!(first.await, Err(Errno::Exists));
+    drop(request);
+    second.await.unwrap();
+    client.fs.release(handle).await;
+    client.fs.sync_all().await.unwrap();
+    client.other().check(ino, b"draft").await;
 }
 
 async fn overdue_data_takes_turns_with_full_stripes(client: &Client<'_>) {
