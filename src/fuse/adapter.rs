@@ -146,7 +146,7 @@ impl Adapter {
         let is_nfs_server = written.is_none() && self.nfs_server.has_thread(by.pid());
         let admitted = if is_nfs_server { self.admit_opener(by) } else { Ok(()) };
         let reader = Reader::of(by);
-        let requester = Requester { thread: by.pid(), is_nfs_server };
+        let requester = Requester { thread: by.pid(), is_nfs_server, ..Requester::default() };
         let subject = kind.on(changed[0].0);
         self.admit(subject, by, reply, written.map(|(ino, _)| (by.pid(), *ino)), |my, reply| {
             let asked = reply.question();

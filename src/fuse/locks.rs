@@ -14,6 +14,7 @@ use super::translate::lock_mode;
 use super::workarounds::handshake::LockWait;
 use okapifs_client::fs::{Handle, Lock, Requester};
 use okapifs_protocol::types::{Errno, LockKind, LockMode, LockOwner, LockRange};
+use okapifs_runtime::system::proc;
 
 /// Builds a lock from the arguments of a request.
 pub(super) fn requested(
@@ -91,6 +92,13 @@ pub(super) fn set(
     };
     on.begin(Subject { lock: lock.mode, ..Kind::Lock.on(ino) }, by, reply, |my, reply| {
         reply.question().ends_at_signal.store(wait && lock.mode.is_some(), SeqCst);
-        Requester { thread, ..Requester::default() }.run(set(my, reply))
+        let is_file_server = my.fs.joins_sqlite_index(ino, lock) && is_file_server(thread);
+        Requester { thread, is_file_server, ..Requester::default() }.run(set(my, reply))
     });
+}
+
+/// Samba may append its client's address to the name of a process.
+fn is_file_server(thread: u32) -> bool {
+    proc::stat(&proc::dir(thread))
+        .is_some_and(|it| it.comm == "nfsd" || it.comm.starts_with("smbd"))
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::common::cluster::Cluster;
 use crate::common::daemons::{Mount, need_resend};
 use crate::common::hosts::{CLIENT, Hosts};
-use crate::common::mounts::{spawn, two_mounts};
+use crate::common::mounts::{shell, spawn, two_mounts};
 use crate::common::runner::{only_if_long, tests};
 use crate::common::tools::need;
 use crate::common::wait_for;
@@ -20,6 +20,7 @@ tests![
     a_holder_keeps_its_database_while_daemons_are_replaced,
     a_chown_to_the_same_owner_leaves_an_index_alone,
     nowalguard_lets_a_second_mount_in,
+    a_file_server_has_a_database_for_one_process_at_a_time: Waits,
     a_refused_connection_works_once_the_holder_has_closed: Waits,
     a_holder_that_was_cut_off_overwrites_no_commit: Waits,
     a_writer_that_was_cut_off_leaves_the_winners_journal_alone: Waits,
@@ -34,8 +35,12 @@ struct Connection(Child, BufReader<ChildStdout>);
 
 impl Connection {
     fn open(dir: &Path) -> Self {
+        Self::open_with("sqlite3", dir)
+    }
+
+    fn open_with(program: &str, dir: &Path) -> Self {
         need(&["sqlite3"]);
-        let mut child = spawn(dir, "exec sqlite3 -batch db 2>&1");
+        let mut child = spawn(dir, &format!("exec {program} -batch db 2>&1"));
         let output = BufReader::new(child.stdout.take().expect("piped"));
         Self(child, output)
     }
@@ -166,6 +171,26 @@ fn nowalguard_lets_a_second_mount_in() {
     let unguarded = cluster.mount_root_with("nowalguard");
     let _holder = Connection::create(&cluster.mnt());
     Connection::open(&unguarded).has_rows(1);
+}
+
+/// A `sqlite3` with the name of Samba's process stands in for each client of an export.
+fn a_file_server_has_a_database_for_one_process_at_a_time() {
+    let cluster = Cluster::new(3, 2, 1);
+    shell(cluster.scratch(), "ln -s $(command -v sqlite3) smbd");
+    let (dir, smbd) = (cluster.mnt(), cluster.scratch().join("smbd").display().to_string());
+    let (local, mut first) = (Connection::create(&dir), Connection::open_with(&smbd, &dir));
+    let answer = first.run(INSERT);
+    assert!(answer.contains(REFUSAL), "{answer}");
+    local.close();
+    first.insert();
+
+    let mut others = [Connection::open_with(&smbd, &dir), Connection::open(&dir)];
+    for other in &mut others {
+        let answer = other.run(INSERT);
+        assert!(answer.contains(REFUSAL), "{answer}");
+    }
+    first.close();
+    others[0].has_rows(2);
 }
 
 fn a_refused_connection_works_once_the_holder_has_closed() {

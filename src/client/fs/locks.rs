@@ -93,6 +93,11 @@ impl Fs {
         self.locks.process_closes(ino, owner).await;
     }
 
+    /// Returns true for the lock with which a process begins to use a SQLite database in WAL mode.
+    pub fn joins_sqlite_index(&self, ino: Ino, lock: Lock) -> bool {
+        self.locks.wal.covers(&lock.request(ino))
+    }
+
     fn guards_wal(&self) -> bool {
         !self.started().view.no_wal_guard
     }

@@ -12,6 +12,8 @@ pub struct Requester {
     /// The NFS server's clients outlive a crash of this machine, and expect every change of
     /// metadata to be durable.
     pub is_nfs_server: bool,
+    /// True if an NFS or Samba server locks a SQLite index for one of its clients.
+    pub is_file_server: bool,
 }
 
 impl Requester {

@@ -378,10 +378,13 @@ impl Locks {
     ) -> Result<Attempt, ChangeError> {
         let first = match verdict {
             Verdict::Ordinary => request,
-            Verdict::ExclusiveFirst => LockRequest { mode: Some(LockMode::Exclusive), ..request },
+            Verdict::ExclusiveFirst | Verdict::ExclusiveOnly => {
+                LockRequest { mode: Some(LockMode::Exclusive), ..request }
+            }
             Verdict::Refused => return Ok(Attempt::Refused),
         };
-        let (session, handle, downgrades) = (granted.session, granted.handle, first != request);
+        let (session, handle, is_raised) = (granted.session, granted.handle, first != request);
+        let downgrades = is_raised && verdict == Verdict::ExclusiveFirst;
         let (steps, undo) = {
             let own = granted.file.own.lock();
             (own.steps(&first), request.mode.map_or(Vec::new(), |_| own.undo(&request)))
@@ -395,7 +398,7 @@ impl Locks {
                 self.wal.log_other_mount(request.ino);
             }
             return match error {
-                ChangeError::Failed(Errno::WouldBlock) if downgrades => Ok(Attempt::Refused),
+                ChangeError::Failed(Errno::WouldBlock) if is_raised => Ok(Attempt::Refused),
                 ChangeError::Failed(Errno::WouldBlock) => Ok(Attempt::Blocked),
                 error => Err(error),
             };

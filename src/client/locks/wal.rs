@@ -13,8 +13,10 @@
 //!    that has lost its lock still maps the index, so no first lock is granted until it closes.
 //! 5. The last user removes both files, and ignores errors. That removal fails if the user's lock
 //!    on `NAME` is lost, because the files may hold another mount's commits by then.
+//! 6. The clients of an NFS or Samba server have kernels of their own, and cannot be told apart. So
+//!    a lock that such a server takes on the byte stays exclusive, which admits one process.
 //!
-//! The option `nowalguard` turns off rules 1 to 3.
+//! The option `nowalguard` turns off rules 1 to 3, and 6.
 //!
 //! A rollback journal, `NAME-journal`, carries no lock either, so its handles fail as in rule 4.
 //! SQLite opens it only at a transaction's first change, and removes it by name. By then it may be
@@ -33,6 +35,7 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 
 use crate::files::Files;
+use crate::fs::Requester;
 use crate::fs::args::Handle;
 use crate::journal::{JournaledMap, tables};
 use crate::locks::mirror::OwnLocks;
@@ -109,6 +112,7 @@ tables! {
 pub(super) enum Verdict {
     Ordinary,
     ExclusiveFirst,
+    ExclusiveOnly,
     Refused,
 }
 
@@ -246,22 +250,27 @@ impl WalGuard {
         request: &LockRequest,
         is_on: bool,
     ) -> Verdict {
-        if !self.covers(request) || own.has_posix_lock(USERS_BYTE) {
+        if !self.covers(request) {
             return Verdict::Ordinary;
+        }
+        // A read-only client cannot take an exclusive lock, and cannot overwrite a commit either.
+        let is_guarded = is_on && !self.session.read_only();
+        let is_served = is_guarded && Requester::current().is_file_server;
+        if own.has_posix_lock(USERS_BYTE) {
+            return if is_served { Verdict::ExclusiveOnly } else { Verdict::Ordinary };
         }
         let skips_reset = self.hazards.lock().contains_key(&handle.0);
         if self.has_lost_writer(|ino| ino == request.ino) {
             self.log(request.ino, WAL_MODE, LOST_WRITER);
             Verdict::Refused
-        } else if !is_on {
-            Verdict::Ordinary
-        } else if request.mode == Some(LockMode::Shared) && skips_reset {
+        } else if is_on && request.mode == Some(LockMode::Shared) && skips_reset {
             Verdict::Refused
-        } else if self.session.read_only() {
-            // Such a client cannot take an exclusive lock, and cannot overwrite a commit either.
-            Verdict::Ordinary
-        } else {
+        } else if is_served {
+            Verdict::ExclusiveOnly
+        } else if is_guarded {
             Verdict::ExclusiveFirst
+        } else {
+            Verdict::Ordinary
         }
     }
 

@@ -220,7 +220,7 @@ impl<'a> Chmod<'a> {
         let holder = self.history.cluster.newest(|state| grants::holder(state, dir));
         let is_new = holder.expect("it is in memory").is_some();
         let is_nfs_server = self.random.below(16) == 0;
-        let requester = Requester { thread: dir.0 as u32, is_nfs_server };
+        let requester = Requester { thread: dir.0 as u32, is_nfs_server, ..Requester::default() };
         for call in 0..calls {
             let (file, kernel) = (call % FILES, mount.kernel());
             let (ino, mode) = (burst.files[file], mode_after(call + 1, file));

@@ -39,7 +39,7 @@ async fn the_nfs_server_defers_nothing(client: &Client<'_>) {
         assert_eq!(client.fs.session.deferred.lock().unsaved(), 0);
         assert_eq!(client.fs.remove_deferred(dir, b"local", false).await, None);
     };
-    Requester { thread: 7, is_nfs_server: true }.run(calls).await;
+    Requester { thread: 7, is_nfs_server: true, ..Requester::default() }.run(calls).await;
 }
 
 async fn noreplace_is_synchronous_in_an_existing_directory(client: &Client<'_>) {

@@ -95,7 +95,7 @@ impl<'a> Meter<'a> {
             async || self.client.cluster.admin.status().await.unwrap().monitors[0].applied;
         let before = entries().await;
         self.round_trips.set(0);
-        Requester { thread: 7, is_nfs_server: false }.run(Box::pin(work)).await;
+        Requester { thread: 7, ..Requester::default() }.run(Box::pin(work)).await;
         self.client.fs.sync_all().await.unwrap();
         let totals = [self.round_trips.get(), (entries().await - before) as usize];
         let costs = totals.map(|total| total as f64 / count as f64);
