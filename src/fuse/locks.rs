@@ -7,13 +7,14 @@ use fuser::{FileHandle, INodeNo, LockType, ReplyEmpty, ReplyLock, Request};
 
 use super::adapter::Adapter;
 use super::answer::answer;
+use super::inode_table::NameKey;
 use super::metrics::{Kind, Subject};
 use super::mount_state::Shared;
 use super::reply::{Delivery, Reply};
 use super::translate::lock_mode;
 use super::workarounds::handshake::LockWait;
 use okapifs_client::fs::{Handle, Lock, Requester};
-use okapifs_protocol::types::{Errno, LockKind, LockMode, LockOwner, LockRange};
+use okapifs_protocol::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange};
 use okapifs_runtime::system::proc;
 
 /// Builds a lock from the arguments of a request.
@@ -34,8 +35,10 @@ pub(super) fn get(
     lock: Lock,
     reply: ReplyLock,
 ) {
-    on.begin(Kind::Lock.on(on.ino(node)), by, reply, move |my, reply| async move {
-        answer!(reply, my.fs.get_lock(Handle(handle), lock).await, |found| {
+    let (ino, thread) = (on.ino(node), by.pid());
+    on.begin(Kind::Lock.on(ino), by, reply, move |my, reply| async move {
+        let found = requester(&my, thread, ino, lock).run(my.fs.get_lock(Handle(handle), lock));
+        answer!(reply, found.await, |found| {
             reply.send(|reply| match found {
                 None => reply.locked(0, 0, LockType::Unlock, 0),
                 Some(found) => {
@@ -92,13 +95,15 @@ pub(super) fn set(
     };
     on.begin(Subject { lock: lock.mode, ..Kind::Lock.on(ino) }, by, reply, |my, reply| {
         reply.question().ends_at_signal.store(wait && lock.mode.is_some(), SeqCst);
-        let is_file_server = my.fs.joins_sqlite_index(ino, lock) && is_file_server(thread);
-        Requester { thread, is_file_server, ..Requester::default() }.run(set(my, reply))
+        requester(&my, thread, ino, lock).run(set(my, reply))
     });
 }
 
-/// Samba may append its client's address to the name of a process.
-fn is_file_server(thread: u32) -> bool {
-    proc::stat(&proc::dir(thread))
-        .is_some_and(|it| it.comm == "nfsd" || it.comm.starts_with("smbd"))
+fn requester(my: &Shared, thread: u32, ino: Ino, lock: Lock) -> Requester {
+    let is_nameless = || my.known.is_latest_name(my.nodes.node(ino), NameKey::default());
+    // Samba may append its client's address to the name of a process.
+    let is_server = |name: &str| matches!(name, "nfsd" | "lockd") || name.starts_with("smbd");
+    let serves_sqlite_index = my.fs.joins_sqlite_index(ino, lock, is_nameless)
+        && proc::stat(&proc::dir(thread)).is_some_and(|it| is_server(&it.comm));
+    Requester { thread, serves_sqlite_index, ..Requester::default() }
 }

@@ -13,7 +13,7 @@ pub struct Requester {
     /// metadata to be durable.
     pub is_nfs_server: bool,
     /// True if an NFS or Samba server locks a SQLite index for one of its clients.
-    pub is_file_server: bool,
+    pub serves_sqlite_index: bool,
 }
 
 impl Requester {

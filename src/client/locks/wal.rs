@@ -14,7 +14,8 @@
 //! 5. The last user removes both files, and ignores errors. That removal fails if the user's lock
 //!    on `NAME` is lost, because the files may hold another mount's commits by then.
 //! 6. The clients of an NFS or Samba server have kernels of their own, and cannot be told apart. So
-//!    a lock that such a server takes on the byte stays exclusive, which admits one process.
+//!    a lock that such a server takes on the byte stays exclusive, which admits one process. A
+//!    file that the server has found by handle has no name here, and counts as an index.
 //!
 //! The option `nowalguard` turns off rules 1 to 3, and 6.
 //!
@@ -72,6 +73,11 @@ impl WalFile {
     pub fn of(name: &[u8]) -> Option<Self> {
         Self::parse(name).map(|(kind, _)| kind)
     }
+}
+
+/// Returns true if the request locks exactly the [`USERS_BYTE`] of any file.
+pub(crate) fn is_join(request: &LockRequest) -> bool {
+    (request.kind, request.range) == (LockKind::Posix, USERS_BYTE) && request.mode.is_some()
 }
 
 /// The directory and name of the database to which a journal of either kind belongs.
@@ -237,9 +243,9 @@ impl WalGuard {
 
     /// Returns true if the request locks exactly the [`USERS_BYTE`] of an index.
     pub(crate) fn covers(&self, request: &LockRequest) -> bool {
-        (request.kind, request.range) == (LockKind::Posix, USERS_BYTE)
-            && request.mode.is_some()
-            && self.is_marked(request.ino, WalFile::Index)
+        is_join(request)
+            && (self.is_marked(request.ino, WalFile::Index)
+                || Requester::current().serves_sqlite_index)
     }
 
     /// Decides on a request that has its turn. `is_on` is false with `nowalguard`.
@@ -255,7 +261,7 @@ impl WalGuard {
         }
         // A read-only client cannot take an exclusive lock, and cannot overwrite a commit either.
         let is_guarded = is_on && !self.session.read_only();
-        let is_served = is_guarded && Requester::current().is_file_server;
+        let is_served = is_guarded && Requester::current().serves_sqlite_index;
         if own.has_posix_lock(USERS_BYTE) {
             return if is_served { Verdict::ExclusiveOnly } else { Verdict::Ordinary };
         }

@@ -107,6 +107,28 @@ pub(crate) fn a_file_handle_works_on_every_mount() {
     assert_eq!(errno(dir.open(&inside)), libc::ESTALE);
 }
 
+/// A thread with the name of the NFS server takes the lock of a SQLite user for two clients.
+pub(crate) fn a_sqlite_index_that_is_found_by_handle_admits_one_client() {
+    let mut cluster = Cluster::new(3, 2, 1);
+    let (mnt, export) = (cluster.mnt(), cluster.add_mount());
+    shell(&mnt, "touch db-shm records");
+    let join = |file: &File| {
+        let (l_type, l_whence) = (libc::F_RDLCK as i16, libc::SEEK_SET as i16);
+        let lock = libc::flock { l_type, l_whence, l_start: 128, l_len: 1, l_pid: 0 };
+        // SAFETY: the lock is valid during the call.
+        unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) == 0 }
+    };
+    let serve = move || {
+        let index = Handle::of(&mnt.join("db-shm"));
+        let clients = [(); 2].map(|()| index.open(&export).expect("opened"));
+        assert_eq!(clients.each_ref().map(join), [true, false]);
+        let clients = [(); 2].map(|()| File::open(export.join("records")).expect("opened"));
+        assert_eq!(clients.each_ref().map(join), [true, true], "another file is shared");
+    };
+    let server = std::thread::Builder::new().name("lockd".into()).spawn(serve).expect("started");
+    server.join().expect("the guard has held");
+}
+
 pub(crate) fn overlayfs_has_its_upper_directory_on_a_mount() {
     need(&["unshare"]);
     let mut cluster = Cluster::new(3, 2, 1);
