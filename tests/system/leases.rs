@@ -505,11 +505,13 @@ fn two_mounts_work_in_one_directory() {
 }
 
 fn concurrent_readers_never_see_overwritten_data() {
+    const WRITES_MIN: u32 = 30;
     let (_cluster, one, two) = two_mounts();
     fs::write(one.join("f"), vec![0; 2 * RECORD]).expect("written");
     let seconds = if long() { 600 } else { 10 };
     // The number of the last write of each writer that has returned.
     let written = [AtomicU64::new(0), AtomicU64::new(0)];
+    let has_served_all = || written.iter().all(|it| it.load(Ordering::SeqCst) >= WRITES_MIN.into());
     let ended = AtomicBool::new(false);
     let write = |mount: &Path, which: usize| {
         let file = OpenOptions::new().write(true).open(mount.join("f")).expect("opened");
@@ -552,16 +554,19 @@ fn concurrent_readers_never_see_overwritten_data() {
             workers
                 .extend(readers.map(|reader| (format!("a reader beside writer {which}"), reader)));
         }
-        thread::sleep(Duration::from_secs(seconds));
+        let (since, at_least) = (Instant::now(), Duration::from_secs(seconds));
+        thread::sleep(at_least);
+        // The readers go on until both writers have had their turns, however slow the machine is.
+        while !has_served_all() && since.elapsed() < at_least + HANGS * WRITES_MIN {
+            thread::sleep(Duration::from_millis(100));
+        }
         ended.store(true, Ordering::SeqCst);
         for (name, worker) in workers {
             let slowest = worker.join().expect("nothing old was read");
             assert!(slowest < HANGS, "a call of {name} took {slowest:?}");
         }
     });
-    let counts = written.map(|count| count.load(Ordering::SeqCst));
-    println!("    {counts:?} writes");
-    assert!(counts.iter().all(|count| *count > 10), "somebody was starved");
+    assert!(has_served_all(), "a writer was starved: {written:?}");
 }
 
 /// A read, seek or stat sees all data that was appended before it began, even while older replies
