@@ -83,8 +83,12 @@ fn servers_without_free_inodes_are_full() {
     wait_for("`status` says so", SOON, || {
         cluster.status()["reasons"].to_string().contains("full").then_some(())
     });
-    let unsynced = fs::write(cluster.mnt().join("unsynced"), &content);
-    assert_eq!(unsynced.expect_err("`write` itself refuses").kind(), io::ErrorKind::StorageFull);
+    // One or two inodes are left, so one more file may fit. Whatever is accepted must be stored.
+    let unsynced =
+        |number: u32| fs::write(cluster.mnt().join(format!("unsynced-{number}")), &content);
+    let refused = (0..4).find_map(|number| unsynced(number).err()).expect("`write` itself refuses");
+    assert_eq!(refused.kind(), io::ErrorKind::StorageFull, "{refused}");
+    cluster.sync();
     limit_inodes(10_000);
     wait_for("writes work again", SOON, || write(100).ok());
     cluster.down();
