@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::daemons::{abort_mounts_in, keepers_in, kill_all};
+use super::daemons::{abort_mounts_in, keepers_in, kill_all, mounts_in};
 use super::faults::Killer;
 use super::runner::{encrypted, leaders_killed, long, runs_in, server_dead, skip};
 use super::tested::TestedProgram;
@@ -567,8 +567,10 @@ impl Drop for Cluster {
         }
         kill_all(|| [self.pids(), pids_in(self.scratch())].concat());
         abort_mounts_in(self.scratch());
+        // A disk that is still mounted would keep the scratch directory from being removed.
+        let disks = mounts_in(self.scratch()).into_iter().map(|(_, mountpoint)| mountpoint);
         let of_cluster = (0..self.mounts).map(|number| self.mount(number));
-        for mountpoint in self.others.iter().cloned().chain(of_cluster) {
+        for mountpoint in self.others.iter().cloned().chain(of_cluster).chain(disks) {
             let mount = Command::new("umount").arg("-l").arg(mountpoint).output();
             mount.expect("umount can be run");
         }

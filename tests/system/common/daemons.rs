@@ -3,13 +3,13 @@
 //! Nothing here starts a program. A child process would close its copies of the test's open files,
 //! and would block on a mount that has no daemon.
 
-use std::ffi::CString;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::mount::{UnmountFlags, unmount};
 use serde_json::Value;
 
 use super::cluster::{Cluster, is_okapifs, pids_in, send, success};
@@ -143,14 +143,18 @@ pub(crate) fn kill_all(find: impl Fn() -> Vec<u32>) {
 /// Aborts and detaches all mounts at or below `dir`. Without its keeper, a killed daemon that is
 /// stuck in a notification would otherwise stay for ever, and so would its programs.
 pub(crate) fn abort_mounts_in(dir: &Path) {
-    let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
-    for line in String::from_utf8_lossy(&mounts).lines().rev() {
-        if let [_, at, "fuse.okapifs", ..] = line.split(' ').collect::<Vec<_>>()[..]
-            && Path::new(at).starts_with(dir)
-            && let Ok(at) = CString::new(at)
-        {
-            // SAFETY: the path is a C string that outlives the call.
-            unsafe { libc::umount2(at.as_ptr(), libc::MNT_FORCE | libc::MNT_DETACH) };
-        }
+    for (_, mountpoint) in mounts_in(dir).iter().filter(|(kind, _)| kind == "fuse.okapifs") {
+        // Its daemon may have unmounted it meanwhile.
+        unmount(mountpoint, UnmountFlags::FORCE | UnmountFlags::DETACH).ok();
     }
+}
+
+/// Returns the filesystem type and the path of each mount at or below `dir`, the latest first.
+pub(crate) fn mounts_in(dir: &Path) -> Vec<(String, PathBuf)> {
+    let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
+    let parse = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
+        [_, at, kind, ..] if Path::new(at).starts_with(dir) => Some((kind.into(), at.into())),
+        _ => None,
+    };
+    String::from_utf8_lossy(&mounts).lines().rev().filter_map(parse).collect()
 }
