@@ -7,7 +7,6 @@ use fuser::{FileHandle, INodeNo, LockType, ReplyEmpty, ReplyLock, Request};
 
 use super::adapter::Adapter;
 use super::answer::answer;
-use super::inode_table::NameKey;
 use super::metrics::{Kind, Subject};
 use super::mount_state::Shared;
 use super::reply::{Delivery, Reply};
@@ -100,10 +99,9 @@ pub(super) fn set(
 }
 
 fn requester(my: &Shared, thread: u32, ino: Ino, lock: Lock) -> Requester {
-    let is_nameless = || my.known.is_latest_name(my.nodes.node(ino), NameKey::default());
     // Samba may append its client's address to the name of a process.
     let is_server = |name: &str| matches!(name, "nfsd" | "lockd") || name.starts_with("smbd");
-    let serves_sqlite_index = my.fs.joins_sqlite_index(ino, lock, is_nameless)
+    let serves_sqlite_index = my.fs.joins_sqlite_index(ino, lock)
         && proc::stat(&proc::dir(thread)).is_some_and(|it| is_server(&it.comm));
     Requester { thread, serves_sqlite_index, ..Requester::default() }
 }

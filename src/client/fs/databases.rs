@@ -13,6 +13,7 @@ use crate::locks::lmdb::{self, guard};
 use crate::locks::wal::{Database, WalFile};
 use crate::losses::Name;
 use crate::session::unpack;
+use okapifs_protocol::types::level::SOLE_NAME_LEVEL;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, LockMode, LockRequest};
 use okapifs_protocol::wire::queries::{Answer, Query};
 
@@ -27,6 +28,18 @@ impl Fs {
     pub fn learn_name(&self, ino: Ino, name: Name<'_>) {
         self.locks.wal.learn_name(ino, name);
         self.locks.lmdb.learn_name(ino, name);
+    }
+
+    /// Returns the directory and name of a file that has exactly one name. The guards need it for
+    /// a file that the kernel has found by its handle.
+    pub async fn sole_name(&self, ino: Ino) -> Result<Option<(Ino, Vec<u8>)>, Errno> {
+        if ino.is_past() || !self.session.has_level(SOLE_NAME_LEVEL) {
+            return Ok(None);
+        }
+        let mut name =
+            unpack!(Answer::SoleName, self.session.query(Query::SoleName { ino }).await)?;
+        self.session.decrypt_path(name.as_mut_slice()).await?;
+        Ok(name.map(|component| (component.dir, component.name)))
     }
 
     /// Drops the name of a file that the kernel has forgotten, unless it `is_known` again.

@@ -4,7 +4,7 @@ use bincode::{Decode, Encode};
 
 use super::{Fs, Handle};
 use crate::locks::Granted;
-use crate::locks::{lmdb, wal};
+use crate::locks::lmdb;
 use crate::session::unpack;
 use okapifs_protocol::types::{
     Conflict, Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId,
@@ -94,9 +94,8 @@ impl Fs {
     }
 
     /// Returns true for the lock with which a process begins to use a SQLite database in WAL mode.
-    /// A file that `is_nameless` may be its index.
-    pub fn joins_sqlite_index(&self, ino: Ino, lock: Lock, is_nameless: impl Fn() -> bool) -> bool {
-        wal::is_join(&lock.request(ino)) && (self.is_sqlite_index(ino) || is_nameless())
+    pub fn joins_sqlite_index(&self, ino: Ino, lock: Lock) -> bool {
+        self.locks.wal.covers(&lock.request(ino))
     }
 
     fn guards_wal(&self) -> bool {

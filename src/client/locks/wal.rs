@@ -14,8 +14,7 @@
 //! 5. The last user removes both files, and ignores errors. That removal fails if the user's lock
 //!    on `NAME` is lost, because the files may hold another mount's commits by then.
 //! 6. The clients of an NFS or Samba server have kernels of their own, and cannot be told apart. So
-//!    a lock that such a server takes on the byte stays exclusive, which admits one process. A
-//!    file that the server has found by handle has no name here, and counts as an index.
+//!    a lock that such a server takes on the byte stays exclusive, which admits one process.
 //!
 //! The option `nowalguard` turns off rules 1 to 3, and 6.
 //!
@@ -73,11 +72,6 @@ impl WalFile {
     pub fn of(name: &[u8]) -> Option<Self> {
         Self::parse(name).map(|(kind, _)| kind)
     }
-}
-
-/// Returns true if the request locks exactly the [`USERS_BYTE`] of any file.
-pub(crate) fn is_join(request: &LockRequest) -> bool {
-    (request.kind, request.range) == (LockKind::Posix, USERS_BYTE) && request.mode.is_some()
 }
 
 /// The directory and name of the database to which a journal of either kind belongs.
@@ -243,9 +237,9 @@ impl WalGuard {
 
     /// Returns true if the request locks exactly the [`USERS_BYTE`] of an index.
     pub(crate) fn covers(&self, request: &LockRequest) -> bool {
-        is_join(request)
-            && (self.is_marked(request.ino, WalFile::Index)
-                || Requester::current().serves_sqlite_index)
+        (request.kind, request.range) == (LockKind::Posix, USERS_BYTE)
+            && request.mode.is_some()
+            && self.is_marked(request.ino, WalFile::Index)
     }
 
     /// Decides on a request that has its turn. `is_on` is false with `nowalguard`.

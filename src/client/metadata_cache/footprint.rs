@@ -22,6 +22,7 @@ pub(super) fn subject_of(query: &Query) -> Option<Ino> {
         | Query::Gates { .. }
         | Query::Survey(_)
         | Query::Changes { .. }
+        | Query::SoleName { .. }
         | Query::Encrypted
         | Query::Key { .. }
         | Query::AsOf { .. } => None,

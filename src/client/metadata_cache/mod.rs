@@ -206,6 +206,7 @@ impl MetadataCache {
             | Query::Gates { .. }
             | Query::Survey(_)
             | Query::Changes { .. }
+            | Query::SoleName { .. }
             | Query::Encrypted
             | Query::Key { .. }
             | Query::AsOf { .. } => None,

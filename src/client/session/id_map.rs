@@ -205,6 +205,7 @@ impl IdMap {
                 | Answer::Snapshots(_)
                 | Answer::Freeing(_)
                 | Answer::Changes(_)
+                | Answer::SoleName(_)
                 | Answer::Encrypted(_)
                 | Answer::Key(_) => {}
             }

@@ -2,6 +2,7 @@
 
 use super::encryption::encryption;
 use super::keys;
+use super::records::Inode;
 use super::txn::get;
 use crate::store::{Read, StoreError};
 use okapifs_protocol::types::{Ino, Sealing, VolumeId, sealed};
@@ -19,12 +20,21 @@ pub(super) fn of_name(
     let (mut path, mut next) = (Vec::new(), Some((dir, name.to_vec())));
     while let Some((dir, name)) = next.filter(|_| path.len() < DEPTH_MAX) {
         let Some(inode) = get(read, &keys::inode(dir))? else { break };
-        let key = if sealed::is_name(&name) { name_key(read, inode.volume)? } else { None };
-        path.push(Component { dir, dir_created: inode.crtime.seconds, name, key });
+        path.push(component(read, (dir, &inode), name)?);
         next = (dir != Ino::ROOT).then_some((inode.parent, inode.name));
     }
     path.reverse();
     Ok(path)
+}
+
+/// Describes a name in the directory with this number and record.
+pub(super) fn component(
+    read: &dyn Read,
+    (dir, inode): (Ino, &Inode),
+    name: Vec<u8>,
+) -> Result<Component, StoreError> {
+    let key = if sealed::is_name(&name) { name_key(read, inode.volume)? } else { None };
+    Ok(Component { dir, dir_created: inode.crtime.seconds, name, key })
 }
 
 /// Returns the volume if it encrypts names.

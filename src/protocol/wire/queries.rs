@@ -9,6 +9,7 @@ use bincode::{Decode, Encode};
 
 use super::feed;
 use super::keys::Lent;
+use super::path::Component;
 use super::survey::{Page, Step};
 use crate::types::{
     Attr, Conflict, DataVersion, Extent, FileKind, Gates, Ino, LockRequest, OpSeq, Sealing,
@@ -120,6 +121,9 @@ pub enum Query {
     /// The changes below a directory since the cursor, or a first cursor. It never waits for
     /// changes. Answered by [`Answer::Changes`].
     Changes { dir: Ino, cursor: Option<feed::Cursor> },
+    /// The name of an inode that has exactly one, since another could be outside the client's
+    /// subtree. Answered by [`Answer::SoleName`]. Level 7.
+    SoleName { ino: Ino },
 }
 
 /// Identifies a snapshot.
@@ -173,6 +177,7 @@ pub enum Answer {
     Gates(Gates),
     Survey(Page),
     Changes(feed::Page),
+    SoleName(Option<Component>),
 }
 
 /// A part of a file's map.

@@ -121,10 +121,16 @@ impl<'a> Locks<'a> {
     }
 
     async fn process(&self, mount: &Mount, style: Style, files: [Ino; 2]) -> Option<Timeline> {
-        let (id, mut handles) = (LockOwner(self.next_number()), Vec::new());
+        let (id, dir, mut handles) = (LockOwner(self.next_number()), self.dir, Vec::new());
         let open = async |thread: &Thread<'_>| {
             for ino in files {
                 let open = move |fs: Arc<Fs>| async move {
+                    // Some processes get their files by handle. `make` names each with a number.
+                    if id.0.is_multiple_of(4)
+                        && let Some((found_in, name)) = fs.sole_name(ino).await?
+                    {
+                        assert!(found_in == dir && name.iter().all(u8::is_ascii_digit), "{name:?}");
+                    }
                     fs.locks.wal.mark(ino, (style == Style::Wal).then_some(WalFile::Index));
                     fs.open(ino, READ_WRITE).await
                 };

@@ -107,17 +107,30 @@ pub(crate) fn a_file_handle_works_on_every_mount() {
     assert_eq!(errno(dir.open(&inside)), libc::ESTALE);
 }
 
+/// Tries to take the lock with which a process begins to use a SQLite index.
+fn join(file: &File) -> bool {
+    let (l_type, l_whence) = (libc::F_RDLCK as i16, libc::SEEK_SET as i16);
+    let lock = libc::flock { l_type, l_whence, l_start: 128, l_len: 1, l_pid: 0 };
+    // SAFETY: the lock is valid during the call.
+    unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) == 0 }
+}
+
+pub(crate) fn the_guards_know_the_name_of_a_file_that_is_found_by_handle() {
+    let mut cluster = Cluster::new(3, 2, 1);
+    let (mnt, other) = (cluster.mnt(), cluster.add_mount());
+    shell(&mnt, "touch db-shm records");
+    for (name, is_shared) in [("db-shm", false), ("records", true)] {
+        let first = File::open(mnt.join(name)).expect("opened");
+        let second = Handle::of(&mnt.join(name)).open(&other).expect("opened");
+        assert_eq!([join(&first), join(&second)], [true, is_shared], "{name}");
+    }
+}
+
 /// A thread with the name of the NFS server takes the lock of a SQLite user for two clients.
 pub(crate) fn a_sqlite_index_that_is_found_by_handle_admits_one_client() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (mnt, export) = (cluster.mnt(), cluster.add_mount());
     shell(&mnt, "touch db-shm records");
-    let join = |file: &File| {
-        let (l_type, l_whence) = (libc::F_RDLCK as i16, libc::SEEK_SET as i16);
-        let lock = libc::flock { l_type, l_whence, l_start: 128, l_len: 1, l_pid: 0 };
-        // SAFETY: the lock is valid during the call.
-        unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) == 0 }
-    };
     let serve = move || {
         let index = Handle::of(&mnt.join("db-shm"));
         let clients = [(); 2].map(|()| index.open(&export).expect("opened"));

@@ -26,6 +26,7 @@ tests![
     names::a_big_directory,
     rights::rights,
     hosting::a_file_handle_works_on_every_mount,
+    hosting::the_guards_know_the_name_of_a_file_that_is_found_by_handle,
     hosting::a_sqlite_index_that_is_found_by_handle_admits_one_client,
     hosting::overlayfs_has_its_upper_directory_on_a_mount,
     hosting::an_idmapped_mount_shifts_owners,

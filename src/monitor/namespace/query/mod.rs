@@ -34,6 +34,7 @@ use super::keys;
 pub use super::level::follows;
 pub use super::level::{level, programs};
 use super::locks;
+use super::paths;
 use super::records::Snapshot;
 use super::snapshot_view::Past;
 use super::snapshots::{standing, stands};
@@ -138,6 +139,17 @@ fn tell(read: &dyn Read, query: &Query, budget: usize) -> Result<Answer, Fail> {
                 FileKind::Symlink => Answer::Bytes(inode.target),
                 _ => return Err(Errno::Invalid.into()),
             }
+        }
+        Query::SoleName { ino } => {
+            let inode = live(read, *ino)?;
+            Answer::SoleName(match inode.nlink {
+                1 => Some(paths::component(
+                    read,
+                    (inode.parent, &live(read, inode.parent)?),
+                    inode.name,
+                )?),
+                _ => None,
+            })
         }
         Query::GetXattr { ino, name } => get_xattr(read, *ino, name)?,
         Query::ListXattr { ino } => list_xattrs(read, *ino)?,
