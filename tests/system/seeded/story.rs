@@ -23,6 +23,7 @@ use crate::common::cluster::{pids_in, text};
 use crate::common::daemons::{abort_mounts_in, kill_all};
 use crate::common::files::Random;
 use crate::common::programs::{Programs, Rounds, Waits};
+use crate::common::wait_for;
 
 /// How long a mount may take to recover from a fault.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -157,7 +158,9 @@ fn hold_locks(here: &Path, there: &Path, rounds: Rounds) -> Waits {
     let rival = File::options().write(true).open(there).expect("opened");
     assert_eq!(lock(&rival), [Err(Errno::AGAIN); 2], "a lock on {here:?} was lost");
     drop(file);
-    assert_eq!(lock(&rival), [Ok(()); 2], "a lock on {here:?} has outlived its handle");
+    assert_eq!(fcntl_lock(&rival, exclusive), Ok(()), "a lock on {here:?} has outlived its handle");
+    // The kernel reports the end of a flock(2) lock only after `close` has returned.
+    wait_for("the flock has ended", Duration::from_secs(10), || flock(&rival, exclusive).ok());
     Waits::default()
 }
 
