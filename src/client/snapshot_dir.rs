@@ -277,7 +277,7 @@ impl SnapshotDirs {
             | Query::Gates { .. }
             | Query::Survey(_)
             | Query::Changes { .. }
-            | Query::SoleName { .. }
+            | Query::FirstName { .. }
             | Query::Encrypted
             | Query::Key { .. }
             | Query::AsOf { .. } => return None,
@@ -320,7 +320,7 @@ impl SnapshotDirs {
             | Answer::Gates(_)
             | Answer::Survey(_)
             | Answer::Changes(_)
-            | Answer::SoleName(_)
+            | Answer::FirstName(_)
             | Answer::Encrypted(_)
             | Answer::Key(_) => {}
         }

@@ -39,7 +39,7 @@ async fn named(fs: &Fs, ino: Ino, wanted: Wanted) -> Result<(Attr, Option<(Ino, 
     if attr.kind != FileKind::Regular {
         return Ok((attr, None));
     }
-    let name = fs.sole_name(attr.ino).await?;
+    let name = fs.first_name(attr.ino).await?;
     // The attributes may have changed during that query.
     Ok((fs.getattr(attr.ino).await?, name))
 }

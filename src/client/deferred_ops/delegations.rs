@@ -414,7 +414,7 @@ impl DeferredOps {
             | Query::Map { ino, .. }
             | Query::ReadLink { ino }
             | Query::GetXattr { ino, .. }
-            | Query::SoleName { ino }
+            | Query::FirstName { ino }
             | Query::ListXattr { ino } => self.last_of(*ino),
             Query::AsOf { .. } => 0,
             _ => self.last(),

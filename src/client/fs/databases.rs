@@ -13,7 +13,7 @@ use crate::locks::lmdb::{self, guard};
 use crate::locks::wal::{Database, WalFile};
 use crate::losses::Name;
 use crate::session::unpack;
-use okapifs_protocol::types::level::SOLE_NAME_LEVEL;
+use okapifs_protocol::types::level::FIRST_NAME_LEVEL;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, LockMode, LockRequest};
 use okapifs_protocol::wire::queries::{Answer, Query};
 
@@ -30,14 +30,14 @@ impl Fs {
         self.locks.lmdb.learn_name(ino, name);
     }
 
-    /// Returns the directory and name of a file that has exactly one name. The guards need it for
-    /// a file that the kernel has found by its handle.
-    pub async fn sole_name(&self, ino: Ino) -> Result<Option<(Ino, Vec<u8>)>, Errno> {
-        if ino.is_past() || !self.session.has_level(SOLE_NAME_LEVEL) {
+    /// Returns a file's first name, with its directory. The guards need it for a file that the
+    /// kernel has found by its handle.
+    pub async fn first_name(&self, ino: Ino) -> Result<Option<(Ino, Vec<u8>)>, Errno> {
+        if ino.is_past() || !self.session.has_level(FIRST_NAME_LEVEL) {
             return Ok(None);
         }
         let mut name =
-            unpack!(Answer::SoleName, self.session.query(Query::SoleName { ino }).await)?;
+            unpack!(Answer::FirstName, self.session.query(Query::FirstName { ino }).await)?;
         self.session.decrypt_path(name.as_mut_slice()).await?;
         Ok(name.map(|component| (component.dir, component.name)))
     }

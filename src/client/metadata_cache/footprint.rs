@@ -22,7 +22,7 @@ pub(super) fn subject_of(query: &Query) -> Option<Ino> {
         | Query::Gates { .. }
         | Query::Survey(_)
         | Query::Changes { .. }
-        | Query::SoleName { .. }
+        | Query::FirstName { .. }
         | Query::Encrypted
         | Query::Key { .. }
         | Query::AsOf { .. } => None,

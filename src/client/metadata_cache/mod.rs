@@ -206,7 +206,7 @@ impl MetadataCache {
             | Query::Gates { .. }
             | Query::Survey(_)
             | Query::Changes { .. }
-            | Query::SoleName { .. }
+            | Query::FirstName { .. }
             | Query::Encrypted
             | Query::Key { .. }
             | Query::AsOf { .. } => None,

@@ -205,7 +205,7 @@ impl IdMap {
                 | Answer::Snapshots(_)
                 | Answer::Freeing(_)
                 | Answer::Changes(_)
-                | Answer::SoleName(_)
+                | Answer::FirstName(_)
                 | Answer::Encrypted(_)
                 | Answer::Key(_) => {}
             }

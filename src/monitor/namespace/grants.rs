@@ -271,7 +271,7 @@ pub(crate) fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino
         | Query::Key { .. }
         | Query::Survey(_)
         | Query::Changes { .. }
-        | Query::SoleName { .. }
+        | Query::FirstName { .. }
         | Query::AsOf { .. } => Ok(Vec::new()),
     }
 }

@@ -42,7 +42,7 @@ pub const GLIMPSE_LEVEL: u32 = 7;
 /// Users and groups can have quotas.
 pub const OWNER_QUOTA_LEVEL: u32 = 7;
 /// A client can ask for the name of a file.
-pub const SOLE_NAME_LEVEL: u32 = 7;
+pub const FIRST_NAME_LEVEL: u32 = 7;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -121,9 +121,9 @@ pub enum Query {
     /// The changes below a directory since the cursor, or a first cursor. It never waits for
     /// changes. Answered by [`Answer::Changes`].
     Changes { dir: Ino, cursor: Option<feed::Cursor> },
-    /// The name of an inode that has exactly one, since another could be outside the client's
-    /// subtree. Answered by [`Answer::SoleName`]. Level 7.
-    SoleName { ino: Ino },
+    /// The first of an inode's names, unless it has none, or that name is outside the client's
+    /// subtree. Answered by [`Answer::FirstName`]. Level 7.
+    FirstName { ino: Ino },
 }
 
 /// Identifies a snapshot.
@@ -177,7 +177,7 @@ pub enum Answer {
     Gates(Gates),
     Survey(Page),
     Changes(feed::Page),
-    SoleName(Option<Component>),
+    FirstName(Option<Component>),
 }
 
 /// A part of a file's map.

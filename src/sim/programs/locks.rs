@@ -127,7 +127,7 @@ impl<'a> Locks<'a> {
                 let open = move |fs: Arc<Fs>| async move {
                     // Some processes get their files by handle. `make` names each with a number.
                     if id.0.is_multiple_of(4)
-                        && let Some((found_in, name)) = fs.sole_name(ino).await?
+                        && let Some((found_in, name)) = fs.first_name(ino).await?
                     {
                         assert!(found_in == dir && name.iter().all(u8::is_ascii_digit), "{name:?}");
                     }

@@ -118,8 +118,8 @@ fn join(file: &File) -> bool {
 pub(crate) fn the_guards_know_the_name_of_a_file_that_is_found_by_handle() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (mnt, other) = (cluster.mnt(), cluster.add_mount());
-    shell(&mnt, "touch db-shm records");
-    for (name, is_shared) in [("db-shm", false), ("records", true)] {
+    shell(&mnt, "touch db-shm linked-shm records; ln linked-shm backup");
+    for (name, is_shared) in [("db-shm", false), ("linked-shm", false), ("records", true)] {
         let first = File::open(mnt.join(name)).expect("opened");
         let second = Handle::of(&mnt.join(name)).open(&other).expect("opened");
         assert_eq!([join(&first), join(&second)], [true, is_shared], "{name}");

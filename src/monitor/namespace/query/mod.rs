@@ -45,6 +45,7 @@ use okapifs_protocol::types::{
 };
 use okapifs_protocol::wire::admin::SnapshotStatus;
 use okapifs_protocol::wire::mutations::is_too_long;
+use okapifs_protocol::wire::path::Component;
 use okapifs_protocol::wire::queries::{Answer, MapSlice, PART, Query, SnapshotEntry, SnapshotId};
 
 pub use super::early_drops::shortened;
@@ -140,17 +141,7 @@ fn tell(read: &dyn Read, query: &Query, budget: usize) -> Result<Answer, Fail> {
                 _ => return Err(Errno::Invalid.into()),
             }
         }
-        Query::SoleName { ino } => {
-            let inode = live(read, *ino)?;
-            Answer::SoleName(match inode.nlink {
-                1 => Some(paths::component(
-                    read,
-                    (inode.parent, &live(read, inode.parent)?),
-                    inode.name,
-                )?),
-                _ => None,
-            })
-        }
+        Query::FirstName { ino } => Answer::FirstName(first_name(read, *ino)?),
         Query::GetXattr { ino, name } => get_xattr(read, *ino, name)?,
         Query::ListXattr { ino } => list_xattrs(read, *ino)?,
         Query::Lock { session, request } => {
@@ -178,7 +169,8 @@ fn tell(read: &dyn Read, query: &Query, budget: usize) -> Result<Answer, Fail> {
         }
         Query::Survey(step) => Answer::Survey(survey::page(read, step, None)?),
         Query::AsOf { snapshot, query } => {
-            if matches!(**query, Query::AsOf { .. } | Query::Survey(_)) || !stands(read, *snapshot)?
+            if matches!(**query, Query::AsOf { .. } | Query::Survey(_) | Query::FirstName { .. })
+                || !stands(read, *snapshot)?
             {
                 return Err(Errno::Stale.into());
             }
@@ -227,6 +219,15 @@ fn lookup(read: &dyn Read, parent: Ino, name: &[u8]) -> Result<Answer, Fail> {
     directory(read, parent)?;
     let entry = entry(read, parent, name)?.ok_or(Errno::NotFound)?;
     Ok(Answer::Attr(named(read, entry.ino)?.attr(entry.ino)))
+}
+
+fn first_name(read: &dyn Read, ino: Ino) -> Result<Option<Component>, Fail> {
+    let inode = live(read, ino)?;
+    if inode.nlink == 0 {
+        return Ok(None);
+    }
+    let dir = live(read, inode.parent)?;
+    Ok(Some(paths::component(read, (inode.parent, &dir), inode.name)?))
 }
 
 fn get_xattr(read: &dyn Read, ino: Ino, name: &[u8]) -> Result<Answer, Fail> {

@@ -3,10 +3,14 @@
 use bytes::Bytes;
 use tokio::join;
 
-use super::harness::{Client, READ_WRITE, soon, until};
+use super::harness::{Client, READ_WRITE, calm_down, soon, until};
 use super::locks::posix;
 use super::tap::{Stage, ops};
+use crate::cluster::Shape;
+use crate::mount_setup::MountSetup;
 use crate::programs::{ROOT, new_inode};
+use crate::run::scenario;
+use crate::setup;
 use okapifs_client::WalFile;
 use okapifs_client::fs::{Handle, Lock, OpenMode, Place};
 use okapifs_protocol::types::LockMode::{self, Exclusive, Shared};
@@ -211,4 +215,23 @@ async fn a_journal_that_was_created_before_the_outage_is_not_opened_after_it(cli
     };
     let created = join!(outage, client.fs.create(ROOT, dir, JOURNAL, 0o644, READ_WRITE)).1;
     assert_eq!(created.map(drop), Err(Errno::Io));
+}
+
+#[test]
+fn a_client_learns_no_name_outside_its_subtree() {
+    scenario(Shape::SMALL, async |cluster| {
+        let restricted = MountSetup { has_subtree: true, ..MountSetup::default() };
+        let home = setup::apply(cluster, &[MountSetup::default(), restricted]).await.unwrap();
+        calm_down(cluster).await;
+        Client::with_policy_of(cluster, "mount-2", "restricted", async |client| {
+            let (owner, file) = (&client.other().fs, new_inode(FileKind::Regular));
+            let ino = owner.make(ROOT, Ino::ROOT, b"secret", file).await.unwrap().ino;
+            owner.link(ino, home, b"db-shm").await.unwrap();
+            assert_eq!(owner.first_name(ino).await, Ok(Some((Ino::ROOT, b"secret".to_vec()))));
+            assert_eq!(client.fs.first_name(ino).await, Ok(None));
+            owner.unlink(Ino::ROOT, b"secret").await.unwrap();
+            assert_eq!(client.fs.first_name(ino).await, Ok(Some((home, b"db-shm".to_vec()))));
+        })
+        .await;
+    });
 }

@@ -156,6 +156,16 @@ impl Leadership {
                 self.check_locks(*asker, request).await?;
                 self.read(session, query, budget, glimpsed)
             }
+            Query::FirstName { .. } => {
+                let mut told = self.read(session, query, budget, glimpsed)?;
+                // The client may reach the file only through another link.
+                if let Ok(Answer::FirstName(Some(name))) = &told.0
+                    && self.hidden(session, &Query::FirstName { ino: name.dir })?.is_some()
+                {
+                    told.0 = Ok(Answer::FirstName(None));
+                }
+                Ok(told)
+            }
             _ => self.read(session, query, budget, glimpsed),
         }
     }

@@ -298,7 +298,7 @@ fn named_by_query(query: &Query) -> Ino {
         | Query::ListXattr { ino }
         | Query::Space { ino }
         | Query::Snapshots { ino }
-        | Query::SoleName { ino }
+        | Query::FirstName { ino }
         | Query::Gates { ino, .. }
         | Query::Freeing { ino } => *ino,
         Query::Encrypted => Ino::ROOT,
