@@ -508,11 +508,15 @@ fn concurrent_readers_never_see_overwritten_data() {
     const WRITES_MIN: u32 = 30;
     let (_cluster, one, two) = two_mounts();
     fs::write(one.join("f"), vec![0; 2 * RECORD]).expect("written");
-    let seconds = if long() { 600 } else { 10 };
+    let duration = Duration::from_secs(if long() { 600 } else { 10 });
     // The number of the last write of each writer that has returned.
     let written = [AtomicU64::new(0), AtomicU64::new(0)];
     let has_served_all = || written.iter().all(|it| it.load(Ordering::SeqCst) >= WRITES_MIN.into());
-    let ended = AtomicBool::new(false);
+    let began = Instant::now();
+    // The readers go on until both writers have had their turns, however slow the machine is.
+    let has_ended = || {
+        began.elapsed() >= if has_served_all() { duration } else { duration + HANGS * WRITES_MIN }
+    };
     let write = |mount: &Path, which: usize| {
         let file = OpenOptions::new().write(true).open(mount.join("f")).expect("opened");
         let mut slowest = Duration::ZERO;
@@ -522,7 +526,7 @@ fn concurrent_readers_never_see_overwritten_data() {
             file.write_all_at(&record, (which * RECORD) as u64).expect("written");
             written[which].store(number, Ordering::SeqCst);
             slowest = slowest.max(since.elapsed());
-            if ended.load(Ordering::SeqCst) {
+            if has_ended() {
                 break;
             }
         }
@@ -540,7 +544,7 @@ fn concurrent_readers_never_see_overwritten_data() {
                 let number = u64::from_le_bytes(*number);
                 assert!(number >= at_least, "{number} was read after {at_least} was written");
             }
-            if ended.load(Ordering::SeqCst) {
+            if has_ended() {
                 break;
             }
         }
@@ -554,13 +558,6 @@ fn concurrent_readers_never_see_overwritten_data() {
             workers
                 .extend(readers.map(|reader| (format!("a reader beside writer {which}"), reader)));
         }
-        let (since, at_least) = (Instant::now(), Duration::from_secs(seconds));
-        thread::sleep(at_least);
-        // The readers go on until both writers have had their turns, however slow the machine is.
-        while !has_served_all() && since.elapsed() < at_least + HANGS * WRITES_MIN {
-            thread::sleep(Duration::from_millis(100));
-        }
-        ended.store(true, Ordering::SeqCst);
         for (name, worker) in workers {
             let slowest = worker.join().expect("nothing old was read");
             assert!(slowest < HANGS, "a call of {name} took {slowest:?}");
