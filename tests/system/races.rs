@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
-use std::sync::Barrier;
+use std::sync::{Barrier, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -31,6 +31,7 @@ tests![
     a_listing_that_waits_installs_no_old_mode,
     setuid_that_is_set_just_before_a_change_is_cleared,
     a_file_in_use_outlives_its_lease_and_its_handles,
+    a_file_in_use_outlives_a_handle_that_is_closed_during_its_removal,
 ];
 
 /// Runs `work` on both mounts at the same time.
@@ -306,4 +307,39 @@ fn a_listing_that_waits_installs_no_old_mode() {
     assert_eq!(listing.join().expect("no panic"), 3);
     let mode = |name| fs::metadata(two.join(name)).expect("there").mode() & 0o777;
     assert_eq!(["first", "last"].map(mode), [0o600; 2]);
+}
+
+fn a_file_in_use_outlives_a_handle_that_is_closed_during_its_removal() {
+    let cluster = Cluster::new(3, 2, 1);
+    cluster.without_history();
+    let (file, new) = (cluster.mnt().join("file"), cluster.mnt().join("new"));
+    fs::write(&file, "old").expect("written");
+    cluster.sync();
+    let stripes = || cluster.status()["stripes"]["total"].as_u64().expect("a number");
+    let used = File::options().read(true).custom_flags(libc::O_PATH).open(&file).expect("opened");
+    let handle = File::open(&file).expect("opened");
+    // The rename waits until the new file's data is stored.
+    let renaming = without_servers(&cluster, || {
+        fs::write(&new, "new").expect("written");
+        let (sender, task) = mpsc::channel();
+        let renaming = thread::spawn(move || {
+            sender.send(fs::canonicalize("/proc/thread-self").expect("found")).expect("sent");
+            fs::rename(new, file)
+        });
+        let wchan = task.recv().expect("received").join("wchan");
+        wait_for("the rename waits", Duration::from_secs(60), || {
+            fs::read_to_string(&wchan).ok()?.contains("request_wait").then_some(())
+        });
+        drop(handle);
+        renaming
+    });
+    renaming.join().expect("no panic").expect("renamed");
+    // The mount releases this file after the replaced one, so its end shows that both were decided.
+    let before = stripes();
+    shell(&cluster.mnt(), "echo > other; sync other; exec 3< other; rm other");
+    wait_for("the other file is freed", Duration::from_secs(60), || {
+        (stripes() <= before).then_some(())
+    });
+    let content = fs::read_to_string(format!("/proc/self/fd/{}", used.as_raw_fd()));
+    assert_eq!(content.expect("read"), "old");
 }

@@ -433,14 +433,20 @@ impl Fs {
         }
     }
 
-    /// Returns the file for which this is the last name, unless a local program is known to use the
-    /// file.
+    /// Prepares the removal of a name. Returns the file for which it is the last name, unless a
+    /// local program is known to use the file. Such a file is kept until [`Self::forget`].
     pub async fn loses_last_name(&self, parent: Ino, name: &[u8]) -> Option<Ino> {
         let lookup = Query::Lookup { parent, name: name.to_vec() };
         let Ok(Answer::Attr(attr)) = self.session.query_cached(lookup).await else { return None };
-        let is_used = || self.files.find(attr.ino).is_some_and(|file| file.state().is_used());
-        let is_last = attr.kind == FileKind::Regular && attr.nlink == 1;
-        (is_last && !is_used()).then_some(attr.ino)
+        if attr.kind != FileKind::Regular || attr.nlink != 1 {
+            return None;
+        }
+        if self.files.find(attr.ino).is_some_and(|file| file.state().is_used()) {
+            // Its last handle may be closed before the removal, while a bind mount remains.
+            self.refers(attr.ino);
+            return None;
+        }
+        Some(attr.ino)
     }
 
     /// Pins a locally open file before a name is removed that may be its last.
