@@ -157,7 +157,7 @@ impl Running {
     }
 
     /// Returns true if the process is still running. A zombie counts as dead.
-    pub(crate) fn is_alive(&self) -> bool {
+    pub fn is_alive(&self) -> bool {
         start_time(self.pid) == Some(self.started)
     }
 

@@ -23,7 +23,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use tokio::time::{sleep, timeout};
 
 use super::channel::Channel;
@@ -163,7 +163,11 @@ pub(super) async fn adopt(
     sometimes!("a successor is given the mount");
     fs.journal().set_duty(Duty::Serving);
     // If this fails, the keeper's next daemon has the kernel send the waits again.
-    let waits: Vec<LockWait> = channel.receive().await?;
+    let waits: Vec<LockWait> = tokio::select! {
+        biased;
+        waits = channel.receive() => waits?,
+        () = pending.until_predecessor_dies() => bail!("the old process has died"),
+    };
     sometimes!("a successor begins to serve");
     Ok(Some(adoption.complete(waits)))
 }

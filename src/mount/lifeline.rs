@@ -103,6 +103,13 @@ impl Pending {
             }
         }
     }
+
+    /// A dead daemon's socket stays open while one of its threads waits for the mount to be served.
+    pub(super) async fn until_predecessor_dies(&self) {
+        while self.predecessor.process.is_alive() {
+            tokio::time::sleep(CHECK_INTERVAL.try_into().expect("it is positive")).await;
+        }
+    }
 }
 
 impl Partner {

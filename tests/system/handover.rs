@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::mem::MaybeUninit;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -322,6 +322,7 @@ fn either_daemon_may_die_at_each_step_of_an_upgrade() {
     }
     drop(file);
     assert_eq!(shell(&mount.at, "cat file"), steps.concat());
+    die_with_an_open_socket(&cluster, &mount, &traps);
 
     // The run file is missing during an upgrade, as it is after an orderly exit.
     let (keeper, trap) = (mount.keeper(), traps.join("a daemon has offered its mount"));
@@ -331,6 +332,40 @@ fn either_daemon_may_die_at_each_step_of_an_upgrade() {
     wait_for("the daemon dies", SOON, || (!trap.exists()).then_some(()));
     send(keeper, libc::SIGKILL);
     wait_for("the agent mounts again", SOON, || fs::read(mount.at.join("file")).ok());
+}
+
+/// The test holds the old daemon's new sockets, as a thread that is stuck in the kernel would.
+fn die_with_an_open_socket(cluster: &Cluster, mount: &Mount, traps: &Path) {
+    use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+    let (daemon, monitor) = (mount.daemon(), cluster.unit_pid("monitor-1"));
+    let mut file = File::create(mount.at.join("other")).expect("made");
+    let sockets = || {
+        let entries = fs::read_dir(format!("/proc/{daemon}/fd")).expect("listed").flatten();
+        Vec::from_iter(entries.filter_map(|entry| {
+            let number = entry.file_name().to_str()?.parse::<i32>().ok()?;
+            let target = fs::read_link(entry.path()).ok()?;
+            target.to_str()?.starts_with("socket:").then_some((number, target))
+        }))
+    };
+    let (before, trap) = (sockets(), traps.join("a daemon has given up"));
+    fs::write(&trap, "").expect("written");
+    // The handover does not begin until the successor has reached the monitor.
+    send(monitor, libc::SIGSTOP);
+    send(daemon, libc::SIGUSR2);
+    wait_for("a successor runs", SOON, || (pids_in(&mount.at).len() > 2).then_some(()));
+    let pid = Pid::from_raw(daemon.cast_signed()).expect("not zero");
+    let process = pidfd_open(pid, PidfdFlags::empty()).expect("opened");
+    let new = sockets().into_iter().filter(|socket| !before.contains(socket));
+    let copy = |(number, _)| pidfd_getfd(&process, number, PidfdGetfdFlags::empty()).ok();
+    let held = Vec::from_iter(new.filter_map(copy));
+    send(monitor, libc::SIGCONT);
+    assert!(!held.is_empty());
+    wait_for("the daemon dies", SOON, || (!trap.exists()).then_some(()));
+    let writer = thread::spawn(move || file.write_all(b"kept").and_then(|()| file.sync_all()));
+    wait_for("the mount is served", SOON, || writer.is_finished().then_some(()));
+    writer.join().expect("no panic").expect("saved");
+    wait_until_supervised(cluster, mount);
 }
 
 fn a_refused_call_does_not_affect_other_truncations() {
