@@ -367,4 +367,12 @@ impl Lists {
         let at = self.dirty.partition_point(|(listed, _)| *listed <= oldest);
         self.dirty.insert(at, (oldest, Arc::clone(file)));
     }
+
+    /// Takes a file off the dirty list. A file that was first a moment ago may no longer be, because
+    /// the end of a [`Cut`] lists a file with the age of its withheld data.
+    pub(super) fn remove(&mut self, file: &Arc<File>) {
+        if let Some(at) = self.dirty.iter().position(|(_, listed)| Arc::ptr_eq(listed, file)) {
+            self.dirty.remove(at);
+        }
+    }
 }

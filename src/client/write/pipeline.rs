@@ -131,7 +131,7 @@ impl Pipeline {
             }
             // The file's older data has been frozen separately in the meantime.
             let mut lists = self.lane.lists.lock();
-            lists.dirty.pop_front();
+            lists.remove(&file);
             match oldest {
                 Some(oldest) => lists.insert(oldest, &file),
                 None => state.listed = false,
