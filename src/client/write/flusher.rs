@@ -351,6 +351,27 @@ impl Lane {
         }
     }
 
+    /// Returns when the oldest dirty byte was written. Only the lane's pipeline may call this.
+    pub(super) fn oldest(&self) -> Option<Duration> {
+        loop {
+            let (listed, file) = self.lists.lock().dirty.front().cloned()?;
+            let mut state = file.change();
+            let oldest = state.buffer.oldest();
+            if oldest == Some(listed) {
+                return oldest;
+            }
+            // The file's older data has been frozen separately. The file may no longer be first,
+            // because the end of a cut lists another with the age of its withheld data.
+            let mut lists = self.lists.lock();
+            let at = lists.dirty.iter().position(|(_, other)| Arc::ptr_eq(other, &file));
+            lists.dirty.remove(at.expect("only the pipeline takes files off the list"));
+            match oldest {
+                Some(oldest) => lists.insert(oldest, &file),
+                None => state.listed = false,
+            }
+        }
+    }
+
     pub(super) fn next(&self, which: Which) -> Option<Arc<File>> {
         let mut lists = self.lists.lock();
         match which {
@@ -363,16 +384,38 @@ impl Lane {
 }
 
 impl Lists {
-    pub(super) fn insert(&mut self, oldest: Duration, file: &Arc<File>) {
+    fn insert(&mut self, oldest: Duration, file: &Arc<File>) {
         let at = self.dirty.partition_point(|(listed, _)| *listed <= oldest);
         self.dirty.insert(at, (oldest, Arc::clone(file)));
     }
+}
 
-    /// Takes a file off the dirty list. A file that was first a moment ago may no longer be, because
-    /// the end of a [`Cut`] lists a file with the age of its withheld data.
-    pub(super) fn remove(&mut self, file: &Arc<File>) {
-        if let Some(at) = self.dirty.iter().position(|(_, listed)| Arc::ptr_eq(listed, file)) {
-            self.dirty.remove(at);
-        }
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+    use crate::journal::Journal;
+    use okapifs_protocol::types::Ino;
+
+    #[test]
+    fn a_file_that_is_listed_in_front_during_a_search_stays_listed() {
+        let (lane, at) = (Lane::default(), Duration::from_secs);
+        let [clean, dirty] = [7, 8].map(|ino| File::new(Ino(ino), &Journal::default()));
+        dirty.change().buffer.write(0, b"data", at(1));
+        lane.lists.lock().insert(at(2), &clean);
+        let (locked, references) = (clean.change(), Arc::strong_count(&clean));
+        let oldest = thread::scope(|scope| {
+            let search = scope.spawn(|| lane.oldest());
+            // The search has taken the first file, and now waits for its lock.
+            while Arc::strong_count(&clean) == references {
+                thread::yield_now();
+            }
+            lane.lists.lock().insert(at(1), &dirty);
+            drop(locked);
+            search.join().unwrap()
+        });
+        assert_eq!(oldest, Some(at(1)));
+        assert_eq!(lane.lists.lock().dirty.len(), 1);
     }
 }

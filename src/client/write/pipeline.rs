@@ -80,7 +80,7 @@ impl Pipeline {
     }
 
     fn what_to_freeze(&mut self) -> Option<Which> {
-        let oldest = self.oldest();
+        let oldest = self.lane.oldest();
         let lane = &self.lane;
         let mut lists = lane.lists.lock();
         if std::mem::take(&mut lists.commit_now) {
@@ -119,24 +119,6 @@ impl Pipeline {
         // When the oldest data is due, newer data is frozen with it. If each file waited for its
         // own deadline, every small file would become a separate stripe.
         is_overdue.then_some(Which::Older(now))
-    }
-
-    fn oldest(&self) -> Option<Duration> {
-        loop {
-            let (listed, file) = self.lane.lists.lock().dirty.front().cloned()?;
-            let mut state = file.change();
-            let oldest = state.buffer.oldest();
-            if oldest == Some(listed) {
-                return oldest;
-            }
-            // The file's older data has been frozen separately in the meantime.
-            let mut lists = self.lane.lists.lock();
-            lists.remove(&file);
-            match oldest {
-                Some(oldest) => lists.insert(oldest, &file),
-                None => state.listed = false,
-            }
-        }
     }
 
     fn freeze_one(&mut self, which: Which) -> Option<Frozen> {
@@ -262,7 +244,7 @@ impl Pipeline {
     /// Returns how long the task can sleep if no event arrives.
     fn pause(&self) -> Duration {
         let now = self.flusher.session.monotonic();
-        let oldest = self.oldest().filter(|_| self.placing < CONCURRENT_STRIPES);
+        let oldest = self.lane.oldest().filter(|_| self.placing < CONCURRENT_STRIPES);
         let due = oldest.map(|oldest| oldest + DIRTY_AGE_MAX);
         let due = due.into_iter().chain(self.queue.deadline()).min();
         due.map_or(Duration::from_secs(60), |due| {
