@@ -36,6 +36,14 @@ pub enum Which {
     All,
 }
 
+impl Which {
+    /// Returns true for the files that are flushed singly, as by fsync. All other data is saved in
+    /// the background.
+    pub(super) fn is_flush(self) -> bool {
+        matches!(self, Self::Urgent | Self::Express)
+    }
+}
+
 #[derive(Debug)]
 pub struct Frozen {
     /// The stripe's position in the order of freezing.
@@ -43,6 +51,7 @@ pub struct Frozen {
     pub(crate) bytes: u64,
     pub volume: VolumeId,
     pub payload: Bytes,
+    pub(super) which: Which,
     pub(crate) urgent: bool,
     pub tier: Tier,
     pub(crate) files: BTreeMap<Ino, Arc<File>>,
@@ -169,8 +178,9 @@ impl StripeBuilder {
             bytes,
             volume: self.volume,
             payload,
+            which: self.which,
             urgent,
-            tier: Tier::of(&self.written, matches!(self.which, Which::Urgent | Which::Express)),
+            tier: Tier::of(&self.written, self.which.is_flush()),
             files: self.files,
             refusals: AtomicU32::new(0),
             pieces: Mutex::new(self.packing.into_pieces()),

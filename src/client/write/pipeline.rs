@@ -18,15 +18,17 @@ use okapifs_runtime::task;
 
 /// Dirty data is frozen when it is this old.
 const DIRTY_AGE_MAX: Duration = Duration::from_millis(800);
-/// The most stripes to place concurrently: normally, when a caller is waiting for one, and when
-/// that one is small.
+/// The most background stripes to place concurrently. The stripes of flushed files do not count, or
+/// programs that keep calling fsync would keep all other data from being saved.
 const CONCURRENT_STRIPES: usize = 4;
+/// A flushed file waits while this many stripes of any kind are being placed.
 const CONCURRENT_STRIPES_URGENT: usize = 8;
-const CONCURRENT_STRIPES_EXPRESS: usize = 12;
+/// The same for a file with little unsaved data. The other two kinds cannot fill these places.
+const CONCURRENT_STRIPES_EXPRESS: usize = CONCURRENT_STRIPES + CONCURRENT_STRIPES_URGENT + 4;
 
 enum Event {
     /// A stripe needs the link no longer. It may still wait for servers to derive its parity.
-    Sent,
+    Sent(Which),
     Placed(Arc<Frozen>, Option<Ready>),
     Answered(Vec<Refused>),
 }
@@ -36,6 +38,8 @@ struct Pipeline {
     lane: Arc<Lane>,
     queue: CommitQueue<Ready>,
     placing: usize,
+    /// How many of those stripes are not of [flushed files](Which::is_flush).
+    placing_background: usize,
     next_seq: FreezeSeq,
     /// Whether a full stripe was frozen since overdue data last had its turn.
     owes_turn: bool,
@@ -52,8 +56,16 @@ pub(crate) async fn run_all(flusher: Arc<Flusher>, mut begun: UnboundedReceiver<
 async fn run(flusher: Arc<Flusher>, lane: Arc<Lane>) {
     let (events, mut happened) = mpsc::unbounded_channel();
     let queue = CommitQueue::default();
-    let mut pipeline =
-        Pipeline { flusher, lane, queue, placing: 0, next_seq: 1, owes_turn: false, events };
+    let mut pipeline = Pipeline {
+        flusher,
+        lane,
+        queue,
+        placing: 0,
+        placing_background: 0,
+        next_seq: 1,
+        owes_turn: false,
+        events,
+    };
     loop {
         pipeline.freeze();
         pipeline.commit();
@@ -92,7 +104,7 @@ impl Pipeline {
         if !lists.urgent.is_empty() && self.placing < CONCURRENT_STRIPES_URGENT {
             return Some(Which::Urgent);
         }
-        if self.placing >= CONCURRENT_STRIPES {
+        if self.placing_background >= CONCURRENT_STRIPES {
             return None;
         }
         // Overdue data takes turns with full stripes, of which a large copy always has another.
@@ -129,7 +141,7 @@ impl Pipeline {
             Which::Finished | Which::Older(_) | Which::All => lane.lists.lock().dirty.len(),
         };
         let mut stripe = StripeBuilder::new(self.next_seq, which, lane.volume);
-        if !matches!(which, Which::Urgent | Which::Express) {
+        if !which.is_flush() {
             stripe.stop_at(lane.backlog.lock().stripe_bytes());
         }
         let mut passed = Vec::new();
@@ -156,7 +168,7 @@ impl Pipeline {
             lane.list_again(&file, &mut file.change(), which);
         }
         // Data that is old, or that a caller is waiting for, must not wait for a batch.
-        let urgent = matches!(which, Which::Urgent | Which::Express | Which::Older(_));
+        let urgent = which.is_flush() || matches!(which, Which::Older(_));
         let frozen = stripe.finish(urgent);
         self.next_seq += u64::from(frozen.is_some());
         frozen
@@ -164,6 +176,7 @@ impl Pipeline {
 
     fn place(&mut self, frozen: Arc<Frozen>) {
         self.placing += 1;
+        self.placing_background += usize::from(!frozen.which.is_flush());
         self.queue.insert(frozen.outline());
         let (flusher, events) = (Arc::clone(&self.flusher), self.events.clone());
         let lane = Arc::clone(&self.lane);
@@ -189,7 +202,7 @@ impl Pipeline {
             lane.backlog.lock().placed(counted, has_stalled, flusher.session.monotonic());
             lane.drained.notify_waiters();
             // The pipeline ends only with the process.
-            events.send(Event::Sent).ok();
+            events.send(Event::Sent(frozen.which)).ok();
             let (placed, md5s) = match done {
                 Some(done) => done,
                 None => placing.await,
@@ -222,7 +235,10 @@ impl Pipeline {
     fn on(&mut self, event: Event) {
         let now = self.flusher.session.monotonic();
         match event {
-            Event::Sent => self.placing -= 1,
+            Event::Sent(which) => {
+                self.placing -= 1;
+                self.placing_background -= usize::from(!which.is_flush());
+            }
             Event::Placed(frozen, Some(ready)) => {
                 self.queue.ready(frozen.seq, now, ready);
             }
@@ -244,7 +260,7 @@ impl Pipeline {
     /// Returns how long the task can sleep if no event arrives.
     fn pause(&self) -> Duration {
         let now = self.flusher.session.monotonic();
-        let oldest = self.lane.oldest().filter(|_| self.placing < CONCURRENT_STRIPES);
+        let oldest = self.lane.oldest().filter(|_| self.placing_background < CONCURRENT_STRIPES);
         let due = oldest.map(|oldest| oldest + DIRTY_AGE_MAX);
         let due = due.into_iter().chain(self.queue.deadline()).min();
         due.map_or(Duration::from_secs(60), |due| {

@@ -48,6 +48,7 @@ stories! { the_backlog_adapts_to_the_link_and_the_disks:
 stories! { all_kinds_of_writers_share_a_slow_link:
     unaligned_and_scattered_writes_are_limited_too,
     a_copy_of_small_files_and_a_stream_both_advance,
+    steady_fsyncs_starve_no_other_file,
 }
 
 stories! { a_full_link_is_not_taken_for_a_hung_server:
@@ -270,6 +271,31 @@ async fn a_copy_of_small_files_and_a_stream_both_advance(client: &Client<'_>) {
     };
     let streamed = client.copy_during(client.create().await.1, small_files).await;
     assert!((10 * MIB..40 * MIB).contains(&streamed), "{streamed} bytes");
+}
+
+async fn steady_fsyncs_starve_no_other_file(client: &Client<'_>) {
+    let (link, data, is_over) = (Link::plug(50, 1), content(64 << 10), Cell::new(false));
+    let databases = join_all((0..32).map(|_| client.create())).await;
+    let (ino, note) = client.create().await;
+    let commit = async |(number, (_, handle))| {
+        // Calls that begin together would share one stripe.
+        sleep(Duration::from_millis(7) * number).await;
+        while !is_over.get() {
+            client.write(handle, 0, &data).await;
+            client.fs.fsync(handle).await.unwrap();
+        }
+    };
+    let others = async {
+        sleep(link.stripe_time()).await;
+        client.write(note, 0, b"note").await;
+        link.assert_prompt("saving", Duration::ZERO, until(|| client.saved(ino).size == 4)).await;
+        client.write(note, 4, b"more").await;
+        link.assert_prompt("a sync", Duration::ZERO, soon(client.fs.sync_all())).await;
+        let film = content(8 << 20);
+        soon(client.synced(&film)).await;
+        is_over.set(true);
+    };
+    join!(join_all((0..).zip(databases).map(commit)), others);
 }
 
 async fn a_long_queue_does_not_fail_a_handshake(client: &Client<'_>) {
