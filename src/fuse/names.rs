@@ -11,6 +11,7 @@ use super::pid_files;
 use super::reader::Reader;
 use super::reply::Answer;
 use super::translate;
+use super::workarounds::removals::Step;
 use okapifs_client::fs::{Caller, NewInode};
 use okapifs_protocol::types::{Attr, Errno, FileKind};
 
@@ -20,7 +21,7 @@ type Name<'a> = (INodeNo, &'a [u8]);
 pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: ReplyEntry) {
     let (dir, name) = (on.ino(dir), name.to_vec());
     let (thread, reader) = (by.pid(), Reader::of(by));
-    let drops = on.mine.removals.drops(thread, dir, &name);
+    let removal = on.mine.removals.looks_up(thread, dir, &name);
     on.mine.lost_renames.forget(thread);
     on.begin(Kind::Lookup.on(dir), by, reply, move |my, reply| async move {
         let named = (dir, name.as_slice());
@@ -37,7 +38,9 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
         let mut attempts = Attempts::begin();
         loop {
             let attr = match my.fs.lookup(dir, &name).await {
-                Ok(attr) if drops && has_entry(&attr) => return reply.error(Errno::Stale),
+                Ok(attr) if removal == Some(Step::Begun) && has_entry(&attr) => {
+                    return reply.error(Errno::Stale);
+                }
                 Ok(attr) => attr,
                 Err(Errno::NotFound) => return my.send_missing(reply, named),
                 Err(errno) => return reply.error(errno),
@@ -55,7 +58,8 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
             my.looked_up(Some(named), &attr);
             let is_protected = !my.fs.needs_pin(&attr) || my.fs.pin_for_use(attr.ino).await;
             if is_protected || attempts.gives_up() {
-                return my.send_entry(reply, &my.entry(Some(named), &attr));
+                let cached_name = removal.is_none().then_some(named);
+                return my.send_entry(reply, &my.entry(cached_name, &attr));
             }
             my.forget(my.nodes.node(attr.ino), 1);
         }
@@ -110,9 +114,10 @@ pub(super) fn rename(
                 Box::pin(squash.may_move_out(&my.fs, dir, &name)).await?;
             }
             let _renaming = my.known.renaming(names.0);
-            if mode.replaces() {
-                my.keep_referred((thread, new_dir, new_name.clone())).await?;
-            }
+            let _unlinking = match mode.replaces() {
+                true => my.keep_referred((thread, new_dir, new_name.clone())).await?,
+                false => None,
+            };
             let names = [(dir, name.as_slice()), (new_dir, new_name.as_slice())];
             let moving = my.fs.move_entries(names, mode, whiteout);
             let renamed = match names.into_iter().find(|(_, name)| *name == pid_files::NAME) {

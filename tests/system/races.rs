@@ -32,6 +32,7 @@ tests![
     setuid_that_is_set_just_before_a_change_is_cleared,
     a_file_in_use_outlives_its_lease_and_its_handles,
     a_file_in_use_outlives_a_handle_that_is_closed_during_its_removal,
+    a_file_that_comes_into_use_during_its_removal_keeps_its_content,
 ];
 
 /// Runs `work` on both mounts at the same time.
@@ -310,28 +311,53 @@ fn a_listing_that_waits_installs_no_old_mode() {
 }
 
 fn a_file_in_use_outlives_a_handle_that_is_closed_during_its_removal() {
+    check_replaced_file(|file| {
+        let (used, handle) = (open_path(file), File::open(file).expect("opened"));
+        move || {
+            drop(handle);
+            used
+        }
+    });
+}
+
+fn a_file_that_comes_into_use_during_its_removal_keeps_its_content() {
+    check_replaced_file(|file| {
+        let file = file.to_owned();
+        move || open_path(&file)
+    });
+}
+
+fn open_path(file: &Path) -> File {
+    File::options().read(true).custom_flags(libc::O_PATH).open(file).expect("opened")
+}
+
+/// Replaces a file. `before` returns a function that runs during the rename, and whose descriptor
+/// must still have the old content afterwards.
+fn check_replaced_file<F: FnOnce() -> File>(before: impl FnOnce(&Path) -> F) {
     let cluster = Cluster::new(3, 2, 1);
     cluster.without_history();
     let (file, new) = (cluster.mnt().join("file"), cluster.mnt().join("new"));
     fs::write(&file, "old").expect("written");
     cluster.sync();
     let stripes = || cluster.status()["stripes"]["total"].as_u64().expect("a number");
-    let used = File::options().read(true).custom_flags(libc::O_PATH).open(&file).expect("opened");
-    let handle = File::open(&file).expect("opened");
+    let during = before(&file);
     // The rename waits until the new file's data is stored.
-    let renaming = without_servers(&cluster, || {
+    let (renaming, used) = without_servers(&cluster, || {
         fs::write(&new, "new").expect("written");
         let (sender, task) = mpsc::channel();
         let renaming = thread::spawn(move || {
             sender.send(fs::canonicalize("/proc/thread-self").expect("found")).expect("sent");
             fs::rename(new, file)
         });
-        let wchan = task.recv().expect("received").join("wchan");
+        // A rename makes several requests. Its thread is not scheduled again during the last one.
+        let (status, mut last) = (task.recv().expect("received").join("status"), None);
         wait_for("the rename waits", Duration::from_secs(60), || {
-            fs::read_to_string(&wchan).ok()?.contains("request_wait").then_some(())
+            thread::sleep(Duration::from_secs(1));
+            let status = fs::read_to_string(&status).expect("read");
+            let switches = status.split_once("ctxt_switches").expect("listed").1.to_owned();
+            last.replace(switches.clone()).filter(|last| *last == switches)
         });
-        drop(handle);
-        renaming
+        (renaming, during())
     });
     renaming.join().expect("no panic").expect("renamed");
     // The mount releases this file after the replaced one, so its end shows that both were decided.

@@ -119,8 +119,8 @@ pub struct Files {
     pub(crate) mapped_conflicts: AtomicU64,
 }
 
-/// A guard for the removal of a name: see [`Files::unlinking`].
-pub(crate) struct Unlinking<'a> {
+/// A guard for the removal of a name. While it lives, any new use of the file pins it.
+pub struct Unlinking<'a> {
     files: &'a Files,
     ino: Option<Ino>,
 }
@@ -221,6 +221,11 @@ impl Files {
     /// Returns true if a name of the inode may be in the middle of being removed.
     pub(crate) fn may_be_unlinking(&self, ino: Ino) -> bool {
         self.unlinking.lock().iter().any(|one| one.is_none_or(|one| one == ino))
+    }
+
+    /// Like [`Self::may_be_unlinking`], but ignores the removals whose inode is unknown.
+    pub(crate) fn is_unlinking(&self, ino: Ino) -> bool {
+        self.unlinking.lock().contains(&Some(ino))
     }
 
     /// Returns true if any file is open without the monitors knowing.

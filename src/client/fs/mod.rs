@@ -66,6 +66,7 @@ pub use requester::Requester;
 pub(super) use snapshots::keep_snapshots;
 
 pub use super::file::pages::Route;
+pub use super::files::Unlinking;
 pub use super::snapshot_dir::SnapshotHold;
 
 /// A mounted filesystem.

@@ -4,13 +4,22 @@
 use std::sync::atomic::Ordering;
 
 use super::Fs;
+use crate::files::Unlinking;
 use okapifs_protocol::types::{Attr, Errno, FileKind, Ino};
 use okapifs_protocol::wire::queries::Query;
 
 impl Fs {
     /// Returns true if a lookup that finds this inode must [pin](Self::pin_for_use) it.
     pub fn needs_pin(&self, attr: &Attr) -> bool {
-        attr.kind == FileKind::Regular && !(self.is_leased(attr.ino) && self.has_name(attr.ino))
+        // The removal is checked first, because the file has lost its name by the time it ends.
+        let is_safe =
+            |ino| !self.files.is_unlinking(ino) && self.is_leased(ino) && self.has_name(ino);
+        attr.kind == FileKind::Regular && !is_safe(attr.ino)
+    }
+
+    /// Announces that this mount removes the file's last name, against which no lease protects it.
+    pub fn unlinking(&self, ino: Ino) -> Unlinking<'_> {
+        self.files.unlinking(Some(ino))
     }
 
     /// Returns true if a leased file is known to have a name. The monitors free a nameless file

@@ -9,9 +9,11 @@
 //! ```text
 //!   unlink ──▶ ESTALE    the system call restarts and bypasses the name cache
 //!   lookup ──▶ ESTALE    the name leaves the cache; an otherwise unused inode is forgotten
-//!   lookup ──▶ the file
+//!   lookup ──▶ the file  the name is not cached, so any later use of it needs a lookup
 //!   unlink ──▶ if it was not forgotten, the monitors are told to keep it; then the name is removed
 //! ```
+//!
+//! A lookup that finds the file before the removal has ended also makes the monitors keep it.
 //!
 //! This exchange involves only the kernel and the daemon. Open files do not need it. Neither do
 //! files in a delegated directory, because the mount knows whether the kernel has forgotten the
@@ -40,6 +42,7 @@ use parking_lot::Mutex;
 use crate::inode_table::NameKey;
 use crate::mount_state::Shared;
 use crate::thread::Thread;
+use okapifs_client::fs::Unlinking;
 use okapifs_client::journal::{Journal, JournaledMap, requests, tables};
 use okapifs_protocol::types::{Errno, Ino};
 
@@ -55,7 +58,7 @@ pub(crate) struct Removals {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
-enum Step {
+pub(crate) enum Step {
     /// The kernel was told to restart the system call.
     Begun,
     /// The kernel has dropped the name.
@@ -83,15 +86,13 @@ impl Removals {
         }
     }
 
-    /// Called on each lookup. Returns true if the kernel must drop the name first.
-    pub(crate) fn drops(&self, thread: u32, dir: Ino, name: &[u8]) -> bool {
+    /// Called on each lookup. Returns the last step of the removal that it belongs to, if any.
+    pub(crate) fn looks_up(&self, thread: u32, dir: Ino, name: &[u8]) -> Option<Step> {
         let mut steps = self.steps.lock();
         if steps.is_empty() {
-            return false;
+            return None;
         }
-        let before =
-            steps.change(key(thread, dir, name), |step| std::mem::replace(step, Step::Dropped));
-        before == Some(Step::Begun)
+        steps.change(key(thread, dir, name), |step| std::mem::replace(step, Step::Dropped))
     }
 
     /// Returns the flag that the caller sets while the mount is being replaced.
@@ -140,7 +141,7 @@ impl Shared {
     async fn remove_name(&self, removal: &Removal) -> Result<(), Errno> {
         let (_, dir, name) = removal;
         let Some(ino) = self.fs.remove_deferred(*dir, name, false).await else {
-            self.keep_referred(removal.clone()).await?;
+            let _unlinking = self.keep_referred(removal.clone()).await?;
             return self.unless_removed(&[*dir], self.fs.unlink(*dir, name).await).await;
         };
         self.removals.end(removal);
@@ -150,24 +151,30 @@ impl Shared {
     }
 
     /// Called before a name is removed or replaced. Has the monitors keep the file if the kernel
-    /// still uses it. Returns [`Errno::Stale`] to make the kernel restart the system call.
-    pub(crate) async fn keep_referred(&self, removal: Removal) -> Result<(), Errno> {
+    /// still uses it. Returns [`Errno::Stale`] to make the kernel restart the system call. The
+    /// guard must live until the removal has ended.
+    pub(crate) async fn keep_referred(
+        &self,
+        removal: Removal,
+    ) -> Result<Option<Unlinking<'_>>, Errno> {
         let (thread, dir, name) = &removal;
         let is_retry = self.retries.take(*thread);
         let is_dropped = self.removals.end(&removal);
-        let Some(ino) = self.fs.loses_last_name(*dir, name).await else { return Ok(()) };
+        let Some(ino) = self.fs.loses_last_name(*dir, name).await else { return Ok(None) };
         if !is_dropped {
             if is_retry || self.fs.is_contended(*dir) || !self.removals.restarts(&removal) {
-                return self.fs.keep(ino).await;
+                return self.fs.keep(ino).await.map(|()| None);
             }
             self.removals.begin(removal);
             return Err(Errno::Stale);
         }
+        // Each other lookup is either counted below, or finds this guard.
+        let unlinking = self.fs.unlinking(ino);
         // One lookup is expected: the one made after the name was dropped.
         if self.known.refers_to(self.nodes.node(ino), 1).await {
             self.fs.keep(ino).await?;
         }
-        Ok(())
+        Ok(Some(unlinking))
     }
 }
 
@@ -179,11 +186,12 @@ mod tests {
     fn a_name_is_dropped_once_and_only_for_the_caller_that_removes_it() {
         let removals = Removals::new(&Journal::default());
         let removal = || (5, Ino(7), b"a".to_vec());
-        assert!(!removals.drops(5, Ino(7), b"a") && !removals.end(&removal()));
+        let looks_up = |thread, name| removals.looks_up(thread, Ino(7), name);
+        assert!(looks_up(5, b"a").is_none() && !removals.end(&removal()));
         removals.begin(removal());
-        assert!(!removals.drops(6, Ino(7), b"a") && !removals.drops(5, Ino(7), b"b"));
-        assert!(removals.drops(5, Ino(7), b"a"));
-        assert!(!removals.drops(5, Ino(7), b"a"), "it is wanted now");
+        assert_eq!((looks_up(6, b"a"), looks_up(5, b"b")), (None, None));
+        assert_eq!(looks_up(5, b"a"), Some(Step::Begun));
+        assert_eq!(looks_up(5, b"a"), Some(Step::Dropped));
         assert!(removals.end(&removal()) && !removals.end(&removal()));
     }
 }
