@@ -79,7 +79,7 @@ fn secret_volume() -> (Cluster, PathBuf, PathBuf) {
 }
 
 /// Runs a command until its output has all these texts.
-fn shows(cluster: &Cluster, command: &[&str], wanted: &[&str]) -> String {
+pub(crate) fn shows(cluster: &Cluster, command: &[&str], wanted: &[&str]) -> String {
     wait_until(&format!("{command:?} shows {wanted:?}"), PATIENCE, || {
         let output = text(&cluster.okapifs(command));
         assert!(!output.contains('\x1b'), "{output:?}");

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
-use std::sync::{Barrier, mpsc};
+use std::sync::Barrier;
 use std::thread;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use rustix::fs::{
     fallocate, renameat_with, statx,
 };
 
+use crate::activity::shows;
 use crate::common::cluster::{Cluster, send};
 use crate::common::daemons::Mount;
 use crate::common::mounts::{shell, two_mounts};
@@ -344,19 +345,8 @@ fn check_replaced_file<F: FnOnce() -> File>(before: impl FnOnce(&Path) -> F) {
     // The rename waits until the new file's data is stored.
     let (renaming, used) = without_servers(&cluster, || {
         fs::write(&new, "new").expect("written");
-        let (sender, task) = mpsc::channel();
-        let renaming = thread::spawn(move || {
-            sender.send(fs::canonicalize("/proc/thread-self").expect("found")).expect("sent");
-            fs::rename(new, file)
-        });
-        // A rename makes several requests. Its thread is not scheduled again during the last one.
-        let (status, mut last) = (task.recv().expect("received").join("status"), None);
-        wait_for("the rename waits", Duration::from_secs(60), || {
-            thread::sleep(Duration::from_secs(1));
-            let status = fs::read_to_string(&status).expect("read");
-            let switches = status.split_once("ctxt_switches").expect("listed").1.to_owned();
-            last.replace(switches.clone()).filter(|last| *last == switches)
-        });
+        let renaming = thread::spawn(move || fs::rename(new, file));
+        shows(&cluster, &["who"], &["to make a change"]);
         (renaming, during())
     });
     renaming.join().expect("no panic").expect("renamed");
