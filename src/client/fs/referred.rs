@@ -51,7 +51,7 @@ impl Fs {
         }
     }
 
-    /// Pins a file until [`Self::forget`]. Returns false if another mount has removed it.
+    /// Pins a file until [`Self::forget`]. Returns false if it has been removed meanwhile.
     pub async fn pin_for_use(&self, ino: Ino) -> bool {
         self.refers(ino);
         let file = self.files.get(ino);
