@@ -128,10 +128,19 @@ struct Machine {
 
 #[derive(Debug)]
 enum State {
-    Due { at: Duration },
-    Starting(Liveness),
+    Due {
+        at: Duration,
+    },
+    Starting {
+        liveness: Liveness,
+        /// True if an administrator has intervened since the process was started. It may have read
+        /// the files from before, so its death is no failure, and it is started again at once.
+        predates_refresh: bool,
+    },
     Up(Liveness),
-    Killed { by_request: bool },
+    Killed {
+        by_request: bool,
+    },
     Ended,
     Retired,
 }
@@ -175,7 +184,11 @@ impl Plan {
         let liveness = Liveness { heard: now, misses: 0 };
         machine.start = start;
         machine.is_in_order = false;
-        machine.state = if is_ready { State::Up(liveness) } else { State::Starting(liveness) };
+        machine.state = if is_ready {
+            State::Up(liveness)
+        } else {
+            State::Starting { liveness, predates_refresh: false }
+        };
     }
 
     /// Schedules a new process for the unit. The old process keeps running, but no longer
@@ -190,13 +203,13 @@ impl Plan {
     pub(crate) fn event(&mut self, unit: &Unit, event: Event, now: Duration, random: u64) {
         let Some(machine) = self.units.get_mut(unit) else { return };
         match (event, &mut machine.state) {
-            (Event::Ready, State::Starting(_)) => {
+            (Event::Ready, State::Starting { .. }) => {
                 machine.state = State::Up(Liveness { heard: now, misses: 0 });
             }
-            (Event::Answered, State::Starting(liveness) | State::Up(liveness)) => {
+            (Event::Answered, State::Starting { liveness, .. } | State::Up(liveness)) => {
                 *liveness = Liveness { heard: now, misses: 0 };
             }
-            (Event::Missed, State::Starting(liveness) | State::Up(liveness)) => {
+            (Event::Missed, State::Starting { liveness, .. } | State::Up(liveness)) => {
                 liveness.misses += 1;
             }
             (Event::Ready | Event::Answered | Event::Missed, _) => {}
@@ -205,6 +218,9 @@ impl Plan {
             }
             // This is how an administrator restarts a process.
             (Event::Died { orderly: true }, State::Up(_)) if self.policy == Policy::Restart => {
+                machine.state = State::Due { at: now };
+            }
+            (Event::Died { .. }, State::Starting { predates_refresh: true, .. }) => {
                 machine.state = State::Due { at: now };
             }
             (Event::Died { .. } | Event::NotStarted, _) => {
@@ -232,7 +248,7 @@ impl Plan {
                 return Outcome::Alive(machine.start);
             }
             State::Retired => return Outcome::NotMine,
-            State::Starting(_) => return Outcome::Already(machine.start),
+            State::Starting { .. } => return Outcome::Already(machine.start),
             State::Killed { .. } => return Outcome::Already(next),
             // A unit that keeps failing is retried after its delay, regardless of requests.
             State::Due { .. } if machine.failures.is_failing() => return Outcome::Already(next),
@@ -256,8 +272,10 @@ impl Plan {
         for machine in self.units.values_mut() {
             machine.failures.clear();
             machine.is_in_order |= matches!(machine.state, State::Ended);
-            if let State::Due { .. } | State::Ended = machine.state {
-                machine.state = State::Due { at: now };
+            match &mut machine.state {
+                State::Due { .. } | State::Ended => machine.state = State::Due { at: now },
+                State::Starting { predates_refresh, .. } => *predates_refresh = true,
+                State::Up(_) | State::Killed { .. } | State::Retired => {}
             }
         }
     }
@@ -271,12 +289,15 @@ impl Plan {
             let machine = self.units.get_mut(&unit).expect("it was just there");
             machine.start += 1;
             machine.is_in_order = false;
-            machine.state = State::Starting(Liveness { heard: now, misses: 0 });
+            let liveness = Liveness { heard: now, misses: 0 };
+            machine.state = State::Starting { liveness, predates_refresh: false };
             self.actions.push(Action::Start { unit, start: machine.start });
         }
         for (unit, machine) in &mut self.units {
             machine.failures.forget(now);
-            let (State::Starting(liveness) | State::Up(liveness)) = machine.state else { continue };
+            let (State::Starting { liveness, .. } | State::Up(liveness)) = machine.state else {
+                continue;
+            };
             if self.policy == Policy::Restart && liveness.has_hung(now) {
                 machine.state = State::Killed { by_request: false };
                 self.actions.push(Action::Kill(unit.clone()));
@@ -344,7 +365,7 @@ impl Plan {
         }
         log::warn!("this agent stalled for {:.1} s", pause.as_secs_f64());
         for machine in self.units.values_mut() {
-            if let State::Starting(liveness) | State::Up(liveness) = &mut machine.state {
+            if let State::Starting { liveness, .. } | State::Up(liveness) = &mut machine.state {
                 *liveness = Liveness { heard: now, misses: 0 };
             }
         }
@@ -366,7 +387,7 @@ impl Plan {
 
 impl Machine {
     fn has_process(&self) -> bool {
-        matches!(self.state, State::Starting(_) | State::Up(_) | State::Killed { .. })
+        matches!(self.state, State::Starting { .. } | State::Up(_) | State::Killed { .. })
     }
 
     fn is_settled(&self) -> bool {
@@ -398,7 +419,7 @@ impl State {
     fn for_others(&self) -> UnitState {
         match self {
             Self::Due { .. } => UnitState::Due,
-            Self::Starting(_) => UnitState::Starting,
+            Self::Starting { .. } => UnitState::Starting,
             Self::Up(_) => UnitState::Up,
             Self::Killed { .. } => UnitState::Killed,
             Self::Ended => UnitState::Ended,

@@ -203,6 +203,21 @@ fn an_unmounted_mount_is_not_restarted_until_a_refresh() {
 }
 
 #[test]
+fn only_a_start_after_a_refresh_counts_as_a_failure() {
+    let failures = |node: &Node| node.plan.units().map(|(.., count)| count).sum::<usize>();
+    for policy in [Policy::Restart, Policy::Leave] {
+        let mut node = Node::with(policy, &["monitor-1"]);
+        node.tick();
+        node.plan.refresh(node.now);
+        node.die("monitor-1");
+        assert_eq!(failures(&node), 0);
+        assert_eq!(node.tick(), ["monitor-1: start 2"]);
+        node.die("monitor-1");
+        assert_eq!(failures(&node), 1);
+    }
+}
+
+#[test]
 fn without_restarts_the_dead_and_the_silent_are_left_alone() {
     let mut node = Node::with(Policy::Leave, &["server-1", "server-2"]);
     node.tick();
