@@ -1,5 +1,8 @@
 //! A monitor's store in memory, which a crash sets back to any batch since the last `persist`.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use parking_lot::Mutex;
 
 use super::checker::Checker;
@@ -15,6 +18,8 @@ pub(super) struct SimStore {
     durable: MemoryStore,
     /// The batches that `visible` has and `durable` lacks.
     unsaved: Mutex<Vec<Batch>>,
+    /// The number of records that scans of snapshots have returned.
+    pub(super) scanned: Arc<AtomicUsize>,
 }
 
 impl SimStore {
@@ -61,12 +66,28 @@ impl Store for SimStore {
     }
 
     fn snapshot(&self) -> Box<dyn Read + Send> {
-        self.visible.snapshot()
+        Box::new(Snapshot { state: self.visible.snapshot(), scanned: self.scanned.clone() })
     }
 
     fn replace(&self, pairs: Incoming<'_>) -> Result<(), StoreError> {
         self.visible.replace(pairs)?;
         self.unsaved.lock().clear();
         self.durable.replace(all(&self.visible))
+    }
+}
+
+struct Snapshot {
+    state: Box<dyn Read + Send>,
+    scanned: Arc<AtomicUsize>,
+}
+
+impl Read for Snapshot {
+    fn get(&self, key: &[u8]) -> Result<Option<Slice>, StoreError> {
+        self.state.get(key)
+    }
+
+    fn scan<'a>(&'a self, from: &[u8], to: &[u8]) -> Pairs<'a> {
+        let count = |_: &_| _ = self.scanned.fetch_add(1, Ordering::Relaxed);
+        Box::new(self.state.scan(from, to).inspect(count))
     }
 }

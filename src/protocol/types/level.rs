@@ -33,6 +33,8 @@ pub const RUNNING_TIME_LEVEL: u32 = 7;
 pub const EVICTED_GRANTS_LEVEL: u32 = 7;
 /// The leader answers the question whether members can stop, and logs duties and removals.
 pub const STOPPAGE_LEVEL: u32 = 7;
+/// The leader lists the references of stripes.
+pub const REFERENCES_LEVEL: u32 = 7;
 /// A directory can be moved at any depth, and the extended attributes of a file have a total limit.
 pub const LIMITS_LEVEL: u32 = 7;
 /// A server can derive a parity shard from the data shards on other servers.

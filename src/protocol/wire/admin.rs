@@ -13,7 +13,7 @@ use super::activity;
 use super::claims;
 use super::containers;
 use super::events::Event;
-use super::holders::{Cursor, Holders};
+use super::holders::{Cursor, Holders, Reference};
 use super::lending::Away;
 use super::mirrors::{self, Mirror};
 use super::queries::MapSlice;
@@ -174,7 +174,7 @@ pub enum Request {
     /// [`Response::Holders`].
     Holders {
         stripes: BTreeSet<StripeId>,
-        /// The cursor from the previous reply; zeros in the first request.
+        /// The first window to search.
         from: Cursor,
     },
     /// Like [`Self::CreateSnapshot`], but the snapshot also covers the volumes below. Answered by
@@ -185,6 +185,13 @@ pub enum Request {
     Stoppage { members: Vec<String> },
     /// Manage the quotas of users and groups.
     Quotas(quotas::Request),
+    /// List the references of up to 1,024 stripes, in the order of the stripes. Answered by
+    /// [`Response::References`].
+    References {
+        stripes: BTreeSet<StripeId>,
+        /// The last reference of the previous response.
+        after: Option<Reference>,
+    },
 }
 
 /// An entry in the list of snapshots.
@@ -261,6 +268,8 @@ pub enum Response {
     },
     Stoppage(Stoppage),
     Quotas(quotas::Response),
+    /// If the list has the maximum length, more references may follow.
+    References(Vec<Reference>),
 }
 
 /// What would stop working if some members were switched off, together with all that are down or

@@ -14,7 +14,7 @@ mod faults;
 pub mod lost;
 mod servers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -40,6 +40,8 @@ const DEEP_PORTION_STRIPES: u32 = 64;
 const UNREACHABLE_LISTED_MAX: u64 = 100;
 /// How often the command asks whether the scans have ended.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of paths in one request.
+const PATHS_MAX: usize = 128;
 /// The most problems that the JSON lists.
 const JSON_PROBLEMS_MAX: usize = 1000;
 
@@ -155,10 +157,11 @@ impl Check {
     /// Prints how to give up the unreadable stripes, if there are any. Returns their
     /// [holders](lost::holders).
     pub async fn advise(&self) -> anyhow::Result<Holders> {
-        let holders = lost::holders(&self.admin, &self.unreadable).await?;
-        if !self.unreadable.is_empty() {
-            lost::advise(&self.admin, self.unreadable.len(), &holders, self.say).await?;
+        if self.unreadable.is_empty() {
+            return Ok(Holders::default());
         }
+        let holders = lost::holders(&self.admin, &self.unreadable).await?;
+        lost::advise(&self.admin, self.unreadable.len(), &holders, self.say).await?;
         Ok(holders)
     }
 
@@ -184,54 +187,79 @@ impl Check {
             // A server may have restarted. Its shards are checked again below.
             wait_for_scans(&self.admin).await?;
         }
+        let mut suspects = Vec::new();
         for (stripe, files) in portion {
             let seen = wrong_shards(stripe, &verdicts);
-            if seen.is_empty() {
-                continue;
+            if !seen.is_empty() && !self.count_if_unlisted(stripe, &seen) {
+                suspects.push((stripe, files, seen));
             }
-            if self.unreachable_listed >= UNREACHABLE_LISTED_MAX
-                && only_lacks_servers(stripe, &seen)
-            {
-                seen.iter().for_each(|one| *self.unlisted.entry(one.server).or_default() += 1);
-                continue;
+        }
+        let ids = suspects.iter().map(|(stripe, ..)| stripe.id).collect();
+        let mut confirmed = self.look_again(&ids, portion.len() as u32).await?;
+        let mut faulty = Vec::new();
+        for (stripe, files, seen) in suspects {
+            let (stripe, wrong) =
+                confirmed.remove(&stripe.id).unwrap_or_else(|| (stripe.clone(), healed(seen)));
+            if !wrong.is_empty() && !self.count_if_unlisted(&stripe, &wrong) {
+                self.unreachable_listed += u64::from(only_lacks_servers(&stripe, &wrong));
+                faulty.push((stripe, files, wrong));
             }
-            let (stripe, wrong) = match self.look_again(stripe.id).await? {
-                Some(still) => still,
-                None => (stripe.clone(), healed(seen)),
-            };
-            if wrong.is_empty() {
-                continue;
-            }
-            self.unreachable_listed += u64::from(only_lacks_servers(&stripe, &wrong));
-            let names = self.names(files).await?;
-            bar.suspend(|| self.tell(&stripe, &wrong, (files, &names)));
+        }
+        let names =
+            self.names(faulty.iter().flat_map(|(_, files, _)| *files).copied().collect()).await?;
+        for (stripe, files, wrong) in faulty {
+            let names = Vec::from_iter(files.iter().filter_map(|ino| names.get(ino).cloned()));
+            bar.suspend(|| self.tell(&stripe, &wrong, (files, &names.join(", "))));
         }
         Ok(())
     }
 
-    /// Checks a stripe again. Returns `None` if it has since been deleted or repaired.
-    async fn look_again(
-        &mut self,
-        id: StripeId,
-    ) -> anyhow::Result<Option<(StripeRecord, Vec<Wrong>)>> {
-        let (portion, _) = self.portion(StripeId(id.0 - 1), 1).await?;
-        let Some((stripe, _)) = portion.into_iter().find(|(stripe, _)| stripe.id == id) else {
-            return Ok(None);
-        };
-        let verdicts = self.servers.verdicts(&self.admin, [&stripe].into_iter()).await?;
-        let wrong = wrong_shards(&stripe, &verdicts);
-        Ok((!wrong.is_empty()).then_some((stripe, wrong)))
+    /// Only counts these shards and returns true, if enough stripes like this one were listed.
+    fn count_if_unlisted(&mut self, stripe: &StripeRecord, wrong: &[Wrong]) -> bool {
+        let is_unlisted =
+            self.unreachable_listed >= UNREACHABLE_LISTED_MAX && only_lacks_servers(stripe, wrong);
+        if is_unlisted {
+            wrong.iter().for_each(|one| *self.unlisted.entry(one.server).or_default() += 1);
+        }
+        is_unlisted
     }
 
-    async fn names(&self, files: &[Ino]) -> anyhow::Result<String> {
-        let paths =
-            payload!(self.admin.ask(&Request::Paths(files.to_vec())).await?, Response::Paths)?;
-        let name = |(ino, path): (&Ino, Option<Vec<u8>>)| match path {
-            Some(path) => format!("/{}", String::from_utf8_lossy(&path).trim_start_matches('/')),
-            None => format!("inode {ino} (deleted)"),
-        };
-        let names: Vec<String> = files.iter().zip(paths).map(name).collect();
-        Ok(names.join(", "))
+    /// Checks some stripes of a portion again, and omits those that have since been deleted or
+    /// repaired. `limit` is the size of the portion.
+    async fn look_again(
+        &mut self,
+        ids: &BTreeSet<StripeId>,
+        limit: u32,
+    ) -> anyhow::Result<BTreeMap<StripeId, (StripeRecord, Vec<Wrong>)>> {
+        let (mut stripes, mut next) = (Vec::new(), ids.first());
+        while let Some(id) = next {
+            let (portion, end) = self.portion(StripeId(id.0 - 1), limit).await?;
+            let last = portion.last().filter(|_| !end);
+            next = last.and_then(|(last, _)| ids.range(StripeId(last.id.0 + 1)..).next());
+            stripes.extend(portion.into_iter().map(|(it, _)| it).filter(|it| ids.contains(&it.id)));
+        }
+        let verdicts = self.servers.verdicts(&self.admin, stripes.iter()).await?;
+        let still_wrong = stripes.into_iter().filter_map(|stripe| {
+            let wrong = wrong_shards(&stripe, &verdicts);
+            (!wrong.is_empty()).then_some((stripe.id, (stripe, wrong)))
+        });
+        Ok(still_wrong.collect())
+    }
+
+    /// Returns the names under which the report shows these files.
+    async fn names(&self, files: BTreeSet<Ino>) -> anyhow::Result<BTreeMap<Ino, String>> {
+        let mut names = BTreeMap::new();
+        for some in Vec::from_iter(files).chunks(PATHS_MAX) {
+            let request = Request::Paths(some.to_vec());
+            let paths = payload!(self.admin.ask(&request).await?, Response::Paths)?;
+            names.extend(some.iter().zip(paths).map(|(ino, path)| match path {
+                Some(path) => {
+                    (*ino, format!("/{}", String::from_utf8_lossy(&path).trim_start_matches('/')))
+                }
+                None => (*ino, format!("inode {ino} (deleted)")),
+            }));
+        }
+        Ok(names)
     }
 
     fn tell(&mut self, stripe: &StripeRecord, wrong: &[Wrong], (files, names): (&[Ino], &str)) {

@@ -13,7 +13,7 @@ use crate::namespace::orphans::NOBODY;
 use crate::namespace::txn::{exists, get, scan};
 use crate::store::{Read, StoreError, prefix_end};
 use okapifs_protocol::types::{Ino, OpSeq, StripeId, VolumeId};
-use okapifs_protocol::wire::holders::{Cursor, Holders};
+use okapifs_protocol::wire::holders::{Cursor, Holders, Reference};
 use okapifs_protocol::wire::queries::SnapshotEntry;
 
 /// Returns the holders of these stripes, beginning at `from`. After `records_max` records, the
@@ -44,11 +44,29 @@ pub(crate) fn holders(
     Ok((search.found, None))
 }
 
+/// Returns up to `limit` references of these stripes that follow `after`, stripe by stripe.
+pub(crate) fn references(
+    read: &dyn Read,
+    stripes: &BTreeSet<StripeId>,
+    after: Option<Reference>,
+    limit: usize,
+) -> Result<Vec<Reference>, StoreError> {
+    let first = after.map_or(StripeId(0), |(_, stripe)| stripe);
+    let spans = stripes.range(first..).map(|stripe| match after {
+        Some(((ino, window), last)) if last == *stripe => {
+            keys::references_from(last, ino, window.saturating_add(1))
+        }
+        _ => keys::references(*stripe),
+    });
+    let found = spans.flat_map(|span| scan(read, &span)).take(limit);
+    found.map(|one| one.map(|((stripe, ino, window), _)| ((ino, window), stripe))).collect()
+}
+
 fn next_reference(
     read: &dyn Read,
     stripe: StripeId,
     (ino, window): Cursor,
-) -> Result<Option<(Cursor, StripeId)>, StoreError> {
+) -> Result<Option<Reference>, StoreError> {
     let next = scan(read, &keys::references_from(stripe, ino, window)).next().transpose()?;
     Ok(next.map(|((_, ino, window), _)| ((ino, window), stripe)))
 }

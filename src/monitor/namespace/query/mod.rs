@@ -81,7 +81,7 @@ pub use counts::ShardCounts;
 pub(crate) use counts::{CountChanges, shards_on};
 pub(crate) use exposure::StripeWalk;
 pub use exposure::{Exposure, Figures};
-pub(crate) use holders::holders;
+pub(crate) use holders::{holders, references};
 pub use lacking::Lost;
 pub(crate) use lacking::still_lost;
 pub(crate) use map::has_piece;

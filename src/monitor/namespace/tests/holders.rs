@@ -57,5 +57,12 @@ fn all_files_of_packed_stripes_are_listed_and_each_window_is_read_once() {
         let pieces = (0..).zip(&files).map(|(at, ino)| piece(*ino, offset, BLOCK, at * BLOCK));
         world.write(0, &Vec::from_iter(pieces)).0
     });
-    assert_eq!(world.holders_of(&stripes), (files, vec![], 40));
+    assert_eq!(world.holders_of(&stripes), (files.clone(), vec![], 40));
+
+    let (set, mut paged) = (BTreeSet::from(stripes), Vec::new());
+    for _ in 0..30 {
+        paged.extend(query::references(&world.store, &set, paged.last().copied(), 3).unwrap());
+    }
+    let all = stripes.iter().flat_map(|stripe| files.iter().map(|ino| ((*ino, 0), *stripe)));
+    assert_eq!(paged, Vec::from_iter(all));
 }

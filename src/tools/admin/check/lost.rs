@@ -3,30 +3,34 @@
 //! An unreadable stripe is an error, and keeps its servers from being removed, for as long as any
 //! file or snapshot shows it. The cluster never gives it up by itself, because a disk may return.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
+use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use super::Say;
+use super::{PATHS_MAX, Say};
 use crate::admin::{Admin, payload, unexpected};
 use okapifs_config::{find, xattr};
+use okapifs_protocol::types::level::REFERENCES_LEVEL;
 use okapifs_protocol::types::{Ino, StripeId};
 use okapifs_protocol::wire::admin::{Request, Response, Status, counted};
-use okapifs_protocol::wire::holders::{Holders, STRIPES_MAX};
+use okapifs_protocol::wire::holders::{Cursor, Holders, REFERENCES_MAX, Reference, STRIPES_MAX};
 use okapifs_text::path::{for_shell, quoted};
-use okapifs_text::when;
+use okapifs_text::{print, when};
 
-/// The number of paths in one request.
-const PATHS_MAX: usize = 128;
+/// Some stripes, and the windows in which the leader searches for their holders.
+type Search = (BTreeSet<StripeId>, RangeInclusive<Cursor>);
 
 /// Returns the files and snapshots that keep these stripes alive.
 pub async fn holders(admin: &Admin, stripes: &[StripeId]) -> anyhow::Result<Holders> {
-    let mut all = Holders::default();
-    for some in stripes.chunks(STRIPES_MAX) {
-        let mut cursor = Some((Ino(0), 0));
-        while let Some(from) = cursor {
-            let request = Request::Holders { stripes: some.iter().copied().collect(), from };
+    let (mut all, searches) = (Holders::default(), searches(admin, stripes).await?);
+    let bar = print::progress(searches.len() as u64, "searching for the lost data");
+    for (stripes, windows) in searches {
+        let mut cursor = Some(*windows.start());
+        while let Some(from) = cursor.filter(|at| windows.contains(at)) {
+            let request = Request::Holders { stripes: stripes.clone(), from };
             let Response::Holders { found, next } = admin.ask(&request).await? else {
                 return Err(unexpected());
             };
@@ -34,8 +38,40 @@ pub async fn holders(admin: &Admin, stripes: &[StripeId]) -> anyhow::Result<Hold
             all.snapshots.extend(found.snapshots);
             cursor = next;
         }
+        bar.inc(1);
     }
+    bar.finish_and_clear();
     Ok(all)
+}
+
+/// Divides the work by windows. A division by stripes makes the leader read a disk image once for
+/// each part, because each of its windows can have data in thousands of stripes.
+async fn searches(admin: &Admin, stripes: &[StripeId]) -> anyhow::Result<Vec<Search>> {
+    let parts = stripes.chunks(STRIPES_MAX).map(|some| some.iter().copied().collect());
+    if admin.status().await?.level < REFERENCES_LEVEL {
+        return Ok(parts.map(|some| (some, (Ino(0), 0)..=(Ino(u64::MAX), u64::MAX))).collect());
+    }
+    let mut all = Vec::new();
+    for some in parts {
+        all.extend(references(admin, &some).await?);
+    }
+    all.sort_unstable();
+    let search = |some: &[Reference]| {
+        (some.iter().map(|(_, stripe)| *stripe).collect(), some[0].0..=some[some.len() - 1].0)
+    };
+    Ok(all.chunks(STRIPES_MAX).map(search).collect())
+}
+
+async fn references(admin: &Admin, stripes: &BTreeSet<StripeId>) -> anyhow::Result<Vec<Reference>> {
+    let mut all = Vec::new();
+    loop {
+        let request = Request::References { stripes: stripes.clone(), after: all.last().copied() };
+        let found = payload!(admin.ask(&request).await?, Response::References)?;
+        all.extend(&found);
+        if found.len() < REFERENCES_MAX {
+            return Ok(all);
+        }
+    }
 }
 
 /// Prints the steps that give up this many unreadable stripes.

@@ -81,9 +81,17 @@ impl Leadership {
                     .await?;
                 Ok(Response::Checked { records, problems, cursor })
             }
-            Request::Holders { stripes, .. } if stripes.len() > holders::STRIPES_MAX => {
+            Request::Holders { stripes, .. } | Request::References { stripes, .. }
+                if stripes.len() > holders::STRIPES_MAX =>
+            {
                 Err(Refusal::Malformed("too many stripes: ask for fewer at a time".to_owned()))
             }
+            Request::References { stripes, after } => self
+                .on_snapshot(move |read| {
+                    query::references(read, &stripes, after, holders::REFERENCES_MAX)
+                })
+                .await
+                .map(Response::References),
             Request::Holders { stripes, from } => {
                 let (found, next) = self
                     .on_snapshot(move |read| query::holders(read, &stripes, from, CHECK_RECORDS))
