@@ -37,7 +37,7 @@ pub async fn slice(admin: &Admin, file: &Path, ino: Ino, offset: u64) -> anyhow:
     match admin.ask(&Request::Where { ino, offset }).await? {
         Response::Map(slice) => Ok(slice),
         Response::NotFound => bail!(
-            "the cluster does not know {} (inode {ino}); is it on a mount of this cluster?",
+            "the cluster does not know {} (inode {ino}): name a file on a mount of this cluster, and not in a snapshot",
             file.display()
         ),
         _ => Err(unexpected()),
