@@ -57,17 +57,22 @@ pub async fn wait_until_all_works(
             .iter()
             .map(|unit @ UnitStatus { name, trouble, .. }| match has_failed(unit) {
                 true => format!("{name} does not work, and is being retried: {trouble}"),
-                false => format!("{name} is still starting: {}", see_log(dir, name)),
+                false => format!(
+                    "{name} is still starting: {}{}",
+                    see_log(dir, name),
+                    how_to_restart(unit)
+                ),
             })
             .collect();
-        let monitors = || units.iter().filter(|unit| role(unit) == Some(Role::Monitor));
-        if let Some(lost) = monitors().next().filter(|_| monitors().all(has_failed)) {
-            bail!("{} does not work: {}", lost.name, lost.trouble);
-        }
+        check_monitors(&units, has_failed)?;
         let Some(late) = others.iter().find(|unit| unit.state != UnitState::Up) else {
             let servers = others.iter().filter(|unit| role(unit) == Some(Role::Server));
             let servers = servers.map(|unit| unit.name.clone()).collect();
-            return match (wait_for_members(dir, servers).await, broken.is_empty()) {
+            let waited = tokio::select! {
+                waited = wait_for_members(dir, servers) => waited,
+                Err(error) = watch_monitors(&agent) => return Err(error),
+            };
+            return match (waited, broken.is_empty()) {
                 (Err(_), false) => bail!("{}", broken.join("; ")),
                 (waited, _) => waited.map(|learner| broken.into_iter().chain(learner).collect()),
             };
@@ -91,11 +96,36 @@ pub async fn wait_until_all_works(
     }
 }
 
+/// Fails with the cause if all monitors of this node are lost.
+fn check_monitors(units: &[UnitStatus], is_lost: fn(&UnitStatus) -> bool) -> anyhow::Result<()> {
+    let current = || units.iter().filter(|unit| unit.state != UnitState::Retired);
+    let monitors = || current().filter(|unit| role(unit) == Some(Role::Monitor));
+    match monitors().next().filter(|_| monitors().all(is_lost)) {
+        Some(lost) => bail!("{} does not work: {}", lost.name, lost.trouble),
+        None => Ok(()),
+    }
+}
+
+/// Fails with the cause if the monitors keep failing. One that the agent calls up may be stopping
+/// or hanging, and its first restart usually works.
+async fn watch_monitors(agent: &AgentLink) -> anyhow::Result<!> {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        check_monitors(&agent.status().await?, |unit| has_failed(unit) && unit.failures > 1)?;
+    }
+}
+
 /// Points to a unit's log, and quotes its last line, which often says what the unit waits for.
 fn see_log(dir: &NodeDir, name: &str) -> String {
     let log = dir.log_file(name);
     let last = last_line(&log).map(|line| format!(", which ends with \"{line}\""));
     format!("see {}{}", log.display(), last.unwrap_or_default())
+}
+
+/// A process reads its settings only once, so it may be waiting for a cause that has been removed.
+fn how_to_restart(unit: &UnitStatus) -> String {
+    let advice = |pid| format!(" (if you have changed its settings, restart it with `kill {pid}`)");
+    unit.pid.map(advice).unwrap_or_default()
 }
 
 /// Resolves, with the reason, if the remaining monitors start but elect no leader. They may still

@@ -136,6 +136,7 @@ fn up_continues_without_a_server_that_repeats_a_failed_scan() {
     let held = Vec::from_iter((0..16).map(|index| hold_shard(&cluster, "server-1", index)));
     let said = text(&cluster.okapifs(&["up", &cluster.root().to_string_lossy(), "--detach"]));
     assert!(said.contains("server-1 is still starting"), "{said}");
+    assert!(said.contains(&format!("`kill {}`", cluster.unit_pid("server-1"))), "{said}");
     assert_eq!(fs::read_to_string(cluster.mnt().join("file")).expect("read"), "content");
     drop(held);
     cluster.wait_redundant(SOON);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::fs::{XattrFlags, setxattr};
 
-use crate::common::cluster::{Cluster, OKAPIFS, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
 use crate::common::hosts::{Hosts, MONITORS};
 use crate::common::runner::tests;
 use crate::common::tools::{need, with_fake_clock};
@@ -20,6 +20,7 @@ tests![
     up_continues_without_one_stuck_monitor_of_three: Waits,
     up_continues_without_a_learner_that_does_not_catch_up,
     up_gives_up_on_a_stuck_monitor_and_quotes_its_log: Waits,
+    up_names_the_mistake_that_keeps_a_hung_monitor_from_restarting: Waits,
     a_monitor_catches_up_over_a_slow_link: Waits,
 ];
 
@@ -108,6 +109,18 @@ fn up_gives_up_on_a_stuck_monitor_and_quotes_its_log() {
     assert!(said.contains("monitor-1 did not exit within 5 s and was killed"), "{said}");
     cluster.up();
     assert_eq!(fs::read_to_string(cluster.mnt().join("file")).expect("read"), "content");
+}
+
+fn up_names_the_mistake_that_keeps_a_hung_monitor_from_restarting() {
+    let cluster = Cluster::supervised(3, 2, 1);
+    let path = cluster.root().join("monitor-1/monitor.toml");
+    let settings = fs::read_to_string(&path).expect("read");
+    send(cluster.unit_pid("monitor-1"), libc::SIGSTOP);
+    fs::write(&path, format!("{settings}mistake = =\n")).expect("written");
+    let said = text(&cluster.okapifs(&["up", &cluster.root().to_string_lossy(), "--detach"]));
+    fs::write(&path, settings).expect("written");
+    cluster.up();
+    assert!(said.contains("monitor-1 does not work") && said.contains("monitor.toml"), "{said}");
 }
 
 fn up_continues_without_a_learner_that_does_not_catch_up() {
