@@ -25,8 +25,11 @@ pub(super) fn run(bench: &mut Bench<'_>) -> anyhow::Result<()> {
 pub(super) fn throttled(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     bench.cluster.stop(starts::SERVER, Signal::TERM)?;
     bench.cluster.disks[0].make_cold()?;
+    // Newer kernels let the reads of directories pass the throttle, and delay the next read of a
+    // file instead. That would hold up the registration, which waits for no listing on a real disk.
+    bench.cluster.disks[0].shards(usize::MAX)?;
     bench.cluster.disks.iter().try_for_each(|disk| disk.throttle(HARD_DISK))?;
-    let outcome = starts::start(bench, "throttled: start after a clean stop", Some(0))
+    let outcome = starts::start(bench, "throttled: start with cached directories", Some(0))
         .and_then(|()| drain(bench, "throttled: drain", "server-4", None));
     bench.cluster.disks.iter().try_for_each(|disk| disk.throttle(0))?;
     outcome
