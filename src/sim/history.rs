@@ -15,8 +15,8 @@ use super::checker::Checker;
 use super::cluster::{Cluster, Mount};
 use super::crash::Thread;
 use okapifs_client::Fs;
-use okapifs_protocol::types::{Errno, SessionId};
-use okapifs_runtime::sim::marks::{DATA_PARKED, NAME_LOST, RECONNECTS};
+use okapifs_protocol::types::{Errno, Ino, SessionId};
+use okapifs_runtime::sim::marks::{DATA_PARKED, NAME_LOST, PAGE_PARKED, RECONNECTS};
 use okapifs_runtime::sim::run::now;
 use okapifs_runtime::sim::world;
 
@@ -188,6 +188,33 @@ impl<'a> History<'a> {
             self.fail(Checker::Errors, span.ended, "a change has succeeded after a loss");
         }
         (span, answer)
+    }
+
+    /// Syncs the whole mount, as `okapifs sync` does, or through an fsync of the directory `dir`.
+    /// Either reports what other programs lose while it waits: a write that the cluster refuses, or
+    /// a mapped page that is parked.
+    pub(super) async fn sync(
+        &self,
+        mount: &Mount,
+        dir: Option<Ino>,
+        expected: &[Errno],
+    ) -> (Span, Option<Result<(), Errno>>) {
+        let machine = &mount.process.machine.name;
+        let parked = || world::get().marks.count(PAGE_PARKED, machine);
+        let sync = move |fs: Arc<Fs>| async move {
+            match dir {
+                Some(dir) => fs.sync_directory(dir).await,
+                None => fs.sync_all().await,
+            }
+        };
+        let request = async |thread: &Thread<'_>| {
+            let (before, synced) = (parked(), thread.request(sync).await);
+            let may_be_refused = self.cluster.host(machine).state.lock().may_be_read_only;
+            thread.may_fail.set(thread.may_fail.get() || may_be_refused || parked() > before);
+            synced
+        };
+        let what = dir.map_or("sync".to_owned(), |dir| format!("fsync the directory {dir}"));
+        self.calls(mount, what, expected, request).await
     }
 
     /// Adds a line, and looks for owners that are gone.

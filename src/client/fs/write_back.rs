@@ -289,6 +289,7 @@ impl Fs {
         };
         let ranges = parked.ranges();
         self.flusher.keep(file, &parked, why).await;
+        sometimes!("a page is parked");
         self.flusher.fail(file.ino, &mut file.change(), errno);
         self.session.leases.drop_later(file.ino, ranges);
         change_pages(file, |pages| done.iter().for_each(|(block, it)| pages.settle(*block, it)));

@@ -68,6 +68,8 @@ const SHORTAGE: &[&str] = &[ASKS_FOR_SPACE, GIVES_WAY];
 
 /// No fault waits for this mark, which only shows that a check runs.
 pub const AUDITED: &str = "a journal is audited";
+/// No fault waits for this mark, which explains the failure of a sync.
+pub const PAGE_PARKED: &str = "a page is parked";
 
 /// All other marks.
 pub const MARKS: &[&str] = &[
@@ -148,7 +150,7 @@ pub fn all() -> impl Iterator<Item = &'static str> {
         .into_iter()
         .flatten()
         .copied()
-        .chain([AUDITED])
+        .chain([AUDITED, PAGE_PARKED])
 }
 
 fn listed(name: &str) -> &'static str {

@@ -158,7 +158,7 @@ impl<'a> Archive<'a> {
     }
 
     pub(super) async fn finish(&self, mount: &Mount) {
-        self.history.call(mount, "sync", self.full, |fs| async move { fs.sync_all().await }).await;
+        self.history.sync(mount, None, self.full).await;
         let files = self.files.borrow().clone();
         for (number, file) in files {
             match &file.unsaved_on {

@@ -38,7 +38,7 @@ use okapifs_protocol::types::{Attr, Errno, FileKind, Ino, VolumeId};
 use okapifs_protocol::wire::admin::{Request, Response};
 use okapifs_protocol::wire::mutations::RenameMode;
 use okapifs_runtime::random::Random;
-use okapifs_runtime::sim::{SeededRandom, world};
+use okapifs_runtime::sim::SeededRandom;
 
 const FILES: usize = 4;
 const FIRST_MODE: u16 = 0o777;
@@ -165,11 +165,10 @@ impl<'a> Chmod<'a> {
     }
 
     pub(super) async fn finish(&self, mount: &Mount) {
-        let synced = self.call(mount, "sync", |fs| async move { fs.sync_all().await }).await;
+        let (Span { by, follows_loss, .. }, synced) = self.history.sync(mount, None, &[]).await;
         for burst in self.bursts.borrow().iter() {
-            let is_saved = synced.is_some_and(|(Span { by, follows_loss, .. }, ())| {
-                by == burst.owner || by.pid == burst.owner.pid && !follows_loss
-            });
+            let is_saved = synced.is_some()
+                && (by == burst.owner || by.pid == burst.owner.pid && !follows_loss);
             self.check_prefix(burst, if is_saved { *burst.done.borrow() } else { 0 });
         }
         self.check_quota();
@@ -190,13 +189,7 @@ impl<'a> Chmod<'a> {
         // The file may have been lost with its session.
         let what = format!("give {ino} to {uid:?}");
         predicted[0] = self.history.call(mount, what, &[Errno::Stale], chown).await.1?.ok()?;
-        // A sync also reports the mapped pages of another program, if a fault gets them parked.
-        let patches =
-            world::get().marks.count("a page becomes a patch", &mount.process.machine.name);
-        let may_park = patches > 0 && self.history.cluster.last_fault.lock().is_some();
-        let (sync, expected) = (|fs: Arc<Fs>| async move { fs.sync_all().await }, [Errno::Io]);
-        let (Span { by, follows_loss, .. }, synced) =
-            self.history.call(mount, "sync", if may_park { &expected } else { &[] }, sync).await;
+        let (Span { by, follows_loss, .. }, synced) = self.history.sync(mount, None, &[]).await;
         synced?.ok().filter(|()| by == owner || !follows_loss)?;
         self.check_quota();
         for attr in &predicted {

@@ -85,7 +85,7 @@ impl<'a> Quota<'a> {
     }
 
     pub(super) async fn finish(&self, mount: &Mount) {
-        self.call(mount, "sync", &[], |fs| async move { fs.sync_all().await }).await;
+        self.history.sync(mount, None, &GONE).await;
         self.check();
     }
 

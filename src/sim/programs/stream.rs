@@ -71,11 +71,11 @@ impl<'a> Stream<'a> {
             join(self.write(mount, handle, copy), self.watch(&watcher, copy)).await;
         let close = move |fs: Arc<Fs>| async move { fs.flush(handle, false).await };
         let saves_data = is_whole.is_some() && !mount.setup.options().view.fsyncs_only_names;
-        if saves_data && self.call(mount, "close", close).await.is_some() {
-            let sync = move |fs: Arc<Fs>| async move { fs.sync_directory(dir).await };
-            if self.call(mount, "sync the directory", sync).await.is_some() {
-                self.check_size(copy, copy.written.get(), self.saved(copy));
-            }
+        if saves_data
+            && self.call(mount, "close", close).await.is_some()
+            && self.history.sync(mount, Some(dir), &[]).await.1.is_some()
+        {
+            self.check_size(copy, copy.written.get(), self.saved(copy));
         }
         mount.thread().release(handle).await;
         let unlink = move |fs: Arc<Fs>| async move { fs.unlink(dir, &name()).await };
@@ -84,7 +84,7 @@ impl<'a> Stream<'a> {
     }
 
     pub(super) async fn finish(&self, mount: &Mount) {
-        self.call(mount, "sync", |fs| async move { fs.sync_all().await }).await;
+        self.history.sync(mount, None, &[]).await;
     }
 
     async fn write(&self, mount: &Mount, handle: Handle, copy: &Copy) -> Option<()> {

@@ -269,16 +269,7 @@ impl<'a> Tree<'a> {
     async fn sync_directory(&self, mount: &Mount, dir: Tag) {
         let ino = self.ino(mount, dir);
         let covered = self.knowledge(mount, |known| known.unsaved);
-        let sync = move |fs: Arc<Fs>| async move { fs.sync_directory(ino).await };
-        let request = async |thread: &Thread<'_>| {
-            let synced = thread.request(sync).await;
-            // It reports the writes that the cluster has refused meanwhile.
-            let host = self.history.cluster.host(&mount.process.machine.name);
-            thread.may_fail.set(thread.may_fail.get() || host.state.lock().may_be_read_only);
-            synced
-        };
-        let (span, answer) =
-            self.history.calls(mount, format!("fsync the directory {dir}"), &[], request).await;
+        let (span, answer) = self.history.sync(mount, Some(ino), &[]).await;
         self.knowledge(mount, |known| known.unsaved = known.unsaved.saturating_sub(covered));
         self.record(span, Some(answer.map_or(Call::Reported(dir), |_| Call::SyncDirectory(dir))));
     }

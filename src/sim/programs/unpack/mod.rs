@@ -106,7 +106,7 @@ impl<'a> Unpack<'a> {
 
     /// Each burst is checked on its own mount, and on the first, which sees all directories.
     pub(super) async fn finish(&self, mount: &Mount) {
-        self.history.call(mount, "sync", &[], |fs| async move { fs.sync_all().await }).await;
+        self.history.sync(mount, None, &[]).await;
         let is_first = mount.process.pid == self.history.cluster.mount(1).process.pid;
         let mut due = Vec::new();
         for (at, burst) in self.bursts.borrow_mut().iter_mut().enumerate() {

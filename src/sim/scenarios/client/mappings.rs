@@ -16,6 +16,7 @@ stories! { written_back_pages_are_merged:
     both_mounts_keep_their_bytes_of_a_page,
     a_recall_does_not_wait_for_the_merge_of_its_pages,
     a_page_that_changes_the_same_byte_is_parked,
+    the_sync_of_a_directory_reports_a_page_that_is_parked_meanwhile,
     a_late_page_is_merged_from_the_version_that_it_has_seen,
     a_page_whose_base_is_gone_is_parked,
     a_page_takes_cached_writes_between_those_of_another_mount,
@@ -93,6 +94,17 @@ async fn a_page_that_changes_the_same_byte_is_parked(client: &Client<'_>) {
     assert!(client.parked(ino) == with(&[(0, b"ours")]));
     client.check(ino, &with(&[(3, b"theirs")])).await;
     assert_eq!(client.fs.mapped_conflicts(), 1);
+}
+
+async fn the_sync_of_a_directory_reports_a_page_that_is_parked_meanwhile(client: &Client<'_>) {
+    let (ino, other) = (client.closed(&content(PAGE)).await, client.other());
+    let (mut ours, mut theirs) = join!(Page::read(client, ino), Page::read(&other, ino));
+    theirs.sync(3, b"theirs").await.unwrap();
+    join!(ours.write_back(0, b"ours"), async {
+        until(|| client.fs.mapped_conflicts() == 1).await;
+        assert_eq!(client.fs.sync_directory(client.fs.root()).await, Err(Errno::Io));
+    });
+    assert_eq!(client.fs.fsync(ours.1).await, Err(Errno::Io));
 }
 
 /// Syncs a page after another mount has made this many versions, and this mount has read each.
