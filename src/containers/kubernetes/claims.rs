@@ -79,6 +79,7 @@ async fn provision(client: &Client, claim: &Claim, spec: &Spec) -> anyhow::Resul
         spec.selector.is_none(),
         "a claim with a selector gets no new volume: omit the selector"
     );
+    sources::ensure_not_dropped(claim, spec)?;
     let (size, _) = requested(spec)?;
     let handle = prepare_volume(client, claim, spec, &class).await?;
     // A retained read-only claim would keep its snapshot for ever.

@@ -3,6 +3,8 @@
 //! Users can write any name into their own objects. So each reference counts only if the
 //! cluster-wide object, which they cannot edit, points back to the UID.
 
+use std::time::Duration;
+
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim as Claim, PersistentVolumeClaimSpec as Spec,
@@ -14,6 +16,32 @@ use super::snapshots::{self, GROUP};
 use super::{handle_of, owner_of};
 use crate::csi;
 use crate::options::is_name;
+
+/// The longest time between the API server's record of a new claim's fields and its creation.
+const ADMISSION_MAX: Duration = Duration::from_mins(1);
+
+/// Fails if the API server has dropped the source that the claim's manifest named, so that the
+/// claim would be empty. Only the claim's list of managed fields still shows that source.
+pub(super) fn ensure_not_dropped(claim: &Claim, spec: &Spec) -> anyhow::Result<()> {
+    if spec.data_source.is_some() || spec.data_source_ref.is_some() {
+        return Ok(());
+    }
+    // A backup tool can restore a claim without its source, but with the original's older list.
+    let since = claim.creation_timestamp().map(|created| created.0 - ADMISSION_MAX);
+    let own = claim.managed_fields().iter().filter(|it| it.time.as_ref().map(|it| it.0) >= since);
+    for fields in own.filter_map(|it| it.fields_v1.as_ref()) {
+        let named = &fields.0["f:spec"];
+        ensure!(
+            named["f:dataSourceRef"]["f:namespace"].is_null(),
+            "Kubernetes has dropped the dataSourceRef, because it names a namespace: delete the claim, and create it in the source's namespace, without dataSourceRef.namespace"
+        );
+        ensure!(
+            named["f:dataSource"].is_null(),
+            "Kubernetes has dropped the dataSource: delete the claim, and create it again with the kind PersistentVolumeClaim, or with the kind VolumeSnapshot and the apiGroup {GROUP}. For an empty volume, omit the dataSource"
+        );
+    }
+    Ok(())
+}
 
 /// Returns the name of a volume, or the handle of a snapshot.
 pub(super) async fn resolve(
@@ -102,6 +130,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_restored_claim_is_not_blamed_for_the_source_of_its_original() {
+        let is_accepted = |time: &str| {
+            let entry = json!({ "time": time, "fieldsV1": { "f:spec": { "f:dataSource": {} } } });
+            let metadata =
+                json!({ "creationTimestamp": "2027-01-09T12:00:00Z", "managedFields": [entry] });
+            let claim = serde_json::from_value(json!({ "metadata": metadata })).unwrap();
+            ensure_not_dropped(&claim, &Spec::default()).is_ok()
+        };
+        assert!(is_accepted("2027-01-09T11:00:00Z"));
+        assert!(!is_accepted("2027-01-09T11:59:59Z"));
+    }
 
     #[test]
     fn only_a_ready_content_that_points_back_is_a_source() {

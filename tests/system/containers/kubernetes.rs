@@ -221,6 +221,18 @@ fn mistakes_show_up_as_events() {
             json!({ "kind": "PersistentVolumeClaim", "name": "missing" }),
             "has no claim missing",
         ),
+        (
+            "no-group",
+            "dataSource",
+            json!({ "kind": "VolumeSnapshot", "name": "monday" }),
+            "no-group .*has dropped the dataSource:",
+        ),
+        (
+            "foreign",
+            "dataSourceRef",
+            json!({ "kind": "PersistentVolumeClaim", "name": "first", "namespace": "other" }),
+            "foreign .*without dataSourceRef.namespace",
+        ),
     ] {
         let mut wrong = claim(name, "okapifs");
         wrong["spec"][field] = value;
