@@ -20,13 +20,11 @@ use okapifs_client::parked::entry::{CHANGES, Entry, ParkedFile};
 use okapifs_client::parked::{self, Place};
 use okapifs_config::find::Cluster;
 use okapifs_protocol::types::{Errno, Ino, sealed};
-use okapifs_protocol::wire::admin::{Request, Response};
 use okapifs_text::{path, print};
-use okapifs_tools::admin::{Admin, payload};
+use okapifs_tools::admin::Admin;
 
 /// The list shows inode numbers instead of paths if the cluster does not answer within this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-const PATHS_PER_REQUEST: usize = 256;
 const READ_BYTES: u32 = 4 << 20;
 
 /// The parked entries, and the cluster that has their files.
@@ -151,21 +149,14 @@ impl Spools {
 
     /// Returns the paths that the monitors tell this client.
     async fn paths(&self, inos: Vec<Ino>) -> BTreeMap<Ino, Vec<u8>> {
-        let mut paths = BTreeMap::new();
         let asking = async {
-            let admin =
-                Admin::connect(self.cluster.as_ref().map_err(|it| anyhow!("{it}"))?).await?;
-            for some in inos.chunks(PATHS_PER_REQUEST) {
-                let told =
-                    payload!(admin.ask(&Request::Paths(some.to_vec())).await?, Response::Paths)?;
-                paths.extend(some.iter().zip(told).filter_map(|(ino, path)| Some((*ino, path?))));
-            }
-            anyhow::Ok(())
+            let cluster = self.cluster.as_ref().map_err(|it| anyhow!("{it}"))?;
+            Admin::connect(cluster).await?.paths(inos).await
         };
-        if let Err(error) = asking.await {
+        asking.await.unwrap_or_else(|error| {
             print::note(format_args!("{error:#}: `find MOUNT -inum NUMBER` finds an inode's path"));
-        }
-        paths
+            BTreeMap::new()
+        })
     }
 }
 

@@ -22,9 +22,9 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use self::faults::{Fault, Readability, Wrong, healed, readability, wrong_shards};
+use self::faults::{Fault, Readability, Wrong, healed, readability, still_wrong, wrong_shards};
 use self::servers::Servers;
-use super::{Admin, payload, summary, unexpected};
+use super::{Admin, summary, unexpected};
 use okapifs_config::find;
 use okapifs_protocol::types::{Ino, ServerId, StripeId, StripeRecord};
 use okapifs_protocol::wire::admin::{Request, Response, counted};
@@ -40,8 +40,6 @@ const DEEP_PORTION_STRIPES: u32 = 64;
 const UNREACHABLE_LISTED_MAX: u64 = 100;
 /// How often the command asks whether the scans have ended.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of paths in one request.
-const PATHS_MAX: usize = 128;
 /// The most problems that the JSON lists.
 const JSON_PROBLEMS_MAX: usize = 1000;
 
@@ -194,8 +192,8 @@ impl Check {
                 suspects.push((stripe, files, seen));
             }
         }
-        let ids = suspects.iter().map(|(stripe, ..)| stripe.id).collect();
-        let mut confirmed = self.look_again(&ids, portion.len() as u32).await?;
+        let stripes = Vec::from_iter(suspects.iter().map(|(stripe, ..)| *stripe));
+        let mut confirmed = self.look_again(&stripes, portion.len() as u32).await?;
         let mut faulty = Vec::new();
         for (stripe, files, seen) in suspects {
             let (stripe, wrong) =
@@ -205,10 +203,14 @@ impl Check {
                 faulty.push((stripe, files, wrong));
             }
         }
-        let names =
-            self.names(faulty.iter().flat_map(|(_, files, _)| *files).copied().collect()).await?;
+        let files = BTreeSet::from_iter(faulty.iter().flat_map(|(_, files, _)| *files).copied());
+        let paths = self.admin.paths(files).await?;
+        let name = |ino: &Ino| match paths.get(ino) {
+            Some(path) => format!("/{}", String::from_utf8_lossy(path).trim_start_matches('/')),
+            None => format!("inode {ino} (deleted)"),
+        };
         for (stripe, files, wrong) in faulty {
-            let names = Vec::from_iter(files.iter().filter_map(|ino| names.get(ino).cloned()));
+            let names = Vec::from_iter(files.iter().map(name));
             bar.suspend(|| self.tell(&stripe, &wrong, (files, &names.join(", "))));
         }
         Ok(())
@@ -224,42 +226,29 @@ impl Check {
         is_unlisted
     }
 
-    /// Checks some stripes of a portion again, and omits those that have since been deleted or
-    /// repaired. `limit` is the size of the portion.
+    /// Checks some stripes of a portion again, and omits the shards that have since been deleted,
+    /// moved or repaired. `limit` is the size of the portion.
     async fn look_again(
         &mut self,
-        ids: &BTreeSet<StripeId>,
+        stripes: &[&StripeRecord],
         limit: u32,
     ) -> anyhow::Result<BTreeMap<StripeId, (StripeRecord, Vec<Wrong>)>> {
-        let (mut stripes, mut next) = (Vec::new(), ids.first());
+        // A shard is at fault only if the records had it there both before and after its verdict.
+        let verdicts = self.servers.verdicts(&self.admin, stripes.iter().copied()).await?;
+        let earlier = BTreeMap::from_iter(stripes.iter().map(|stripe| (stripe.id, *stripe)));
+        let (mut confirmed, mut next) = (BTreeMap::new(), earlier.keys().next());
         while let Some(id) = next {
             let (portion, end) = self.portion(StripeId(id.0 - 1), limit).await?;
             let last = portion.last().filter(|_| !end);
-            next = last.and_then(|(last, _)| ids.range(StripeId(last.id.0 + 1)..).next());
-            stripes.extend(portion.into_iter().map(|(it, _)| it).filter(|it| ids.contains(&it.id)));
-        }
-        let verdicts = self.servers.verdicts(&self.admin, stripes.iter()).await?;
-        let still_wrong = stripes.into_iter().filter_map(|stripe| {
-            let wrong = wrong_shards(&stripe, &verdicts);
-            (!wrong.is_empty()).then_some((stripe.id, (stripe, wrong)))
-        });
-        Ok(still_wrong.collect())
-    }
-
-    /// Returns the names under which the report shows these files.
-    async fn names(&self, files: BTreeSet<Ino>) -> anyhow::Result<BTreeMap<Ino, String>> {
-        let mut names = BTreeMap::new();
-        for some in Vec::from_iter(files).chunks(PATHS_MAX) {
-            let request = Request::Paths(some.to_vec());
-            let paths = payload!(self.admin.ask(&request).await?, Response::Paths)?;
-            names.extend(some.iter().zip(paths).map(|(ino, path)| match path {
-                Some(path) => {
-                    (*ino, format!("/{}", String::from_utf8_lossy(&path).trim_start_matches('/')))
-                }
-                None => (*ino, format!("inode {ino} (deleted)")),
+            next = last
+                .and_then(|(last, _)| earlier.range(StripeId(last.id.0 + 1)..).next())
+                .map(|(id, _)| id);
+            confirmed.extend(portion.into_iter().filter_map(|(now, _)| {
+                let wrong = still_wrong(earlier.get(&now.id)?, &now, &verdicts);
+                (!wrong.is_empty()).then_some((now.id, (now, wrong)))
             }));
         }
-        Ok(names)
+        Ok(confirmed)
     }
 
     fn tell(&mut self, stripe: &StripeRecord, wrong: &[Wrong], (files, names): (&[Ino], &str)) {

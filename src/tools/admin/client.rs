@@ -1,5 +1,6 @@
 //! A client for administrative requests to the monitors.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use okapifs_config::node_dir::NodeDir;
 use okapifs_protocol::crypto::{Credentials, Role};
 use okapifs_protocol::types::level::STOPPAGE_LEVEL;
 use okapifs_protocol::types::{
-    DiskRoom, Incarnation, PlacementMap, ServerId, SignedTicket, VolumeId,
+    DiskRoom, Incarnation, Ino, PlacementMap, ServerId, SignedTicket, VolumeId,
 };
 use okapifs_protocol::wire::admin::{self, Request, Response};
 use okapifs_protocol::wire::events::Event;
@@ -36,6 +37,8 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for an election if the monitors have no leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of paths in one request.
+const PATHS_MAX: usize = 128;
 
 /// Marks the error of a change that was sent but never answered.
 #[derive(Debug, thiserror::Error)]
@@ -240,6 +243,19 @@ impl Admin {
     pub async fn outlook(&self, names: &[String]) -> anyhow::Result<admin::Outlook> {
         let without = names.to_vec();
         payload!(self.ask(&Request::Outlook { without }).await?, Response::Outlook)
+    }
+
+    /// Returns the paths of these inodes. It omits an inode that has no name.
+    pub async fn paths(
+        &self,
+        inos: impl IntoIterator<Item = Ino>,
+    ) -> anyhow::Result<BTreeMap<Ino, Vec<u8>>> {
+        let mut paths = BTreeMap::new();
+        for some in Vec::from_iter(inos).chunks(PATHS_MAX) {
+            let told = payload!(self.ask(&Request::Paths(some.to_vec())).await?, Response::Paths)?;
+            paths.extend(some.iter().zip(told).filter_map(|(ino, path)| Some((*ino, path?))));
+        }
+        Ok(paths)
     }
 
     /// Returns all volumes, sorted by path.

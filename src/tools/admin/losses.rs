@@ -2,12 +2,12 @@
 //! restarted without disruption, or to estimate the loss from a disaster such as a fire.
 
 use super::fleet::Fleet;
-use super::{Admin, machines, payload};
+use super::{Admin, machines};
 use okapifs_protocol::types::space::reboot_grace;
 use okapifs_protocol::types::{Ino, ServerDuty};
 use okapifs_protocol::wire::admin::{
-    Losses, MONITORS_FULL, NEXT_REASON, Request, Response, SERVERS_FULL, Stoppage, counted, listed,
-    reason_kind, without_majority,
+    Losses, MONITORS_FULL, NEXT_REASON, SERVERS_FULL, Stoppage, counted, listed, reason_kind,
+    without_majority,
 };
 use okapifs_text::print;
 
@@ -100,11 +100,7 @@ pub async fn explain(admin: &Admin, losses: &Losses) -> anyhow::Result<()> {
 }
 
 async fn list(admin: &Admin, heading: &str, inos: &[Ino]) -> anyhow::Result<()> {
-    if inos.is_empty() {
-        return Ok(());
-    }
-    let paths = payload!(admin.ask(&Request::Paths(inos.to_vec())).await?, Response::Paths)?;
-    for (at, path) in paths.iter().flatten().enumerate() {
+    for (at, path) in admin.paths(inos.iter().copied()).await?.values().enumerate() {
         if at == 0 {
             print::line(format_args!("{heading}:"));
         }

@@ -87,6 +87,21 @@ pub(super) fn wrong_shards(
         .collect()
 }
 
+/// Like [`wrong_shards`] for the record `before` the verdicts, but omits the shards that have
+/// another place in the record `after` them.
+pub(super) fn still_wrong(
+    before: &StripeRecord,
+    after: &StripeRecord,
+    verdicts: &HashMap<(ServerId, ShardId), Verdict>,
+) -> Vec<Wrong> {
+    let mut wrong = wrong_shards(before, verdicts);
+    wrong.retain(|one| {
+        let index = usize::from(one.index);
+        before.shards.get(index) == after.shards.get(index)
+    });
+    wrong
+}
+
 /// Selects the problems that are worth reporting although the second check no longer found them.
 /// Damage counts even after its repair, because it points to a failing disk.
 pub(super) fn healed(seen: Vec<Wrong>) -> Vec<Wrong> {
@@ -151,6 +166,9 @@ mod tests {
                 "3: not checked, because the server does not answer"
             ]
         );
+        let moved = StripeRecord { shards: [1, 2, 5, 4].map(place).into(), ..stripe.clone() };
+        let left = still_wrong(&stripe, &moved, &verdicts);
+        assert_eq!(Vec::from_iter(left.iter().map(|one| one.index)), [1, 3]);
     }
 
     #[test]

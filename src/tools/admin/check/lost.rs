@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use super::{PATHS_MAX, Say};
+use super::Say;
 use crate::admin::{Admin, payload, unexpected};
 use okapifs_config::{find, xattr};
 use okapifs_protocol::types::level::REFERENCES_LEVEL;
@@ -103,15 +103,13 @@ async fn list_files(admin: &Admin, holders: &Holders, say: Say) -> anyhow::Resul
     say(format_args!(
         "* Remove or replace these files (`find MOUNT -inum INODE` shows hard links and decrypted names):"
     ));
-    for some in Vec::from_iter(holders.files.iter().copied()).chunks(PATHS_MAX) {
-        let paths = payload!(admin.ask(&Request::Paths(some.to_vec())).await?, Response::Paths)?;
-        for (ino, path) in some.iter().zip(paths) {
-            let name = match path {
-                Some(path) => quoted(Path::new(OsStr::from_bytes(&path))),
-                None => "a removed file that a program must close; see `okapifs who`".to_owned(),
-            };
-            say(format_args!("    {name} (inode {ino})"));
-        }
+    let paths = admin.paths(holders.files.iter().copied()).await?;
+    for ino in &holders.files {
+        let name = match paths.get(ino) {
+            Some(path) => quoted(Path::new(OsStr::from_bytes(path))),
+            None => "a removed file that a program must close; see `okapifs who`".to_owned(),
+        };
+        say(format_args!("    {name} (inode {ino})"));
     }
     Ok(())
 }
