@@ -29,15 +29,17 @@ pub(super) fn ensure_not_dropped(claim: &Claim, spec: &Spec) -> anyhow::Result<(
     // A backup tool can restore a claim without its source, but with the original's older list.
     let since = claim.creation_timestamp().map(|created| created.0 - ADMISSION_MAX);
     let own = claim.managed_fields().iter().filter(|it| it.time.as_ref().map(|it| it.0) >= since);
-    for fields in own.filter_map(|it| it.fields_v1.as_ref()) {
+    for entry in own {
+        let Some(fields) = &entry.fields_v1 else { continue };
         let named = &fields.0["f:spec"];
         ensure!(
             named["f:dataSourceRef"]["f:namespace"].is_null(),
-            "Kubernetes has dropped the dataSourceRef, because it names a namespace: delete the claim, and create it in the source's namespace, without dataSourceRef.namespace"
+            "Kubernetes has dropped the dataSourceRef, because it names a namespace: remove dataSourceRef.namespace from the manifest, and then delete the claim and create it again. The source must be in the claim's namespace"
         );
+        // Server-side apply records the common `dataSource: null` exactly like a dropped source.
         ensure!(
-            named["f:dataSource"].is_null(),
-            "Kubernetes has dropped the dataSource: delete the claim, and create it again with the kind PersistentVolumeClaim, or with the kind VolumeSnapshot and the apiGroup {GROUP}. For an empty volume, omit the dataSource"
+            named["f:dataSource"].is_null() || entry.operation.as_deref() == Some("Apply"),
+            "Kubernetes has dropped the dataSource: in the manifest, give it the kind PersistentVolumeClaim, or the kind VolumeSnapshot and the apiGroup {GROUP}, or omit it for an empty volume. Then delete the claim and create it again"
         );
     }
     Ok(())

@@ -231,7 +231,7 @@ fn mistakes_show_up_as_events() {
             "foreign",
             "dataSourceRef",
             json!({ "kind": "PersistentVolumeClaim", "name": "first", "namespace": "other" }),
-            "foreign .*without dataSourceRef.namespace",
+            "foreign .*remove dataSourceRef.namespace",
         ),
     ] {
         let mut wrong = claim(name, "okapifs");
@@ -239,6 +239,13 @@ fn mistakes_show_up_as_events() {
         k8s.apply(&wrong);
         k8s.wait_for_event(words);
     }
+
+    let mut empty = claim("empty", "okapifs");
+    empty["spec"]["dataSource"] = Value::Null;
+    k8s.kubectl(&format!("apply --server-side -f - << 'END'\n{empty}\nEND"));
+    k8s.wait("pvc/empty", "status.phase", "Bound");
+    k8s.kubectl("delete pvc empty");
+    site.eventually(1, "test $(ls /mnt/okapi/kubernetes | wc -l) = 1");
 
     // Both controllers work on these at once.
     let mut many =
