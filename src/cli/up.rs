@@ -25,6 +25,7 @@ use okapifs_config::{find, turn};
 use okapifs_fuse::{self as fuse, MountError};
 use okapifs_gui::links;
 use okapifs_node::deadline::{Deadline, READY_TIMEOUT};
+use okapifs_node::invalid_files::invalid_members;
 use okapifs_node::listen::{Stopped, Target};
 use okapifs_node::prepare::{Prepared, Shape, mistyped, mountpoints, prepare};
 use okapifs_node::readiness::{
@@ -135,10 +136,11 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             }
         };
         let broken: Vec<String> = match works {
-            Ok(broken) => broken.into_iter().chain(mistyped(&dir)).collect(),
+            Ok(broken) => [other_mistakes(&dir, &broken.concat()), broken, mistyped(&dir)].concat(),
             Err(error) => {
                 supervision.give_up(&dir, &before).await?;
-                return Err(error);
+                let mistakes = other_mistakes(&dir, &format!("{error:#}"));
+                return Err(mistakes.into_iter().fold(error, anyhow::Error::context));
             }
         };
         report(&dir, &supervision, arguments.listen.is_some()).await?;
@@ -146,6 +148,13 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let unseen = unseen(&dir)?;
         supervision.stay(&dir, &[broken, unseen].concat()).await
     })
+}
+
+/// Returns the mistakes in the members' files, except in those that `told` names. A member that
+/// hangs or is stopping has not read its file yet, and so reports none.
+fn other_mistakes(dir: &NodeDir, told: &str) -> Vec<String> {
+    let untold = invalid_members(dir).into_iter().filter(|(path, _)| !told.contains(path));
+    untold.map(|(_, mistake)| mistake).collect()
 }
 
 /// Returns true if this process has the permissions that a mount needs.

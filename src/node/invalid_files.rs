@@ -2,7 +2,7 @@
 //! its disks expose.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use okapifs_config::node_dir::NodeDir;
 use okapifs_config::{
@@ -11,16 +11,20 @@ use okapifs_config::{
 
 /// Returns the path of each such file, with a sentence about its mistake.
 pub(crate) fn invalid_files(node: &NodeDir) -> Vec<(String, String)> {
-    let mut found = vec![
+    let own = [
         invalid(&node.agent(), AgentFile::load_valid),
         invalid(&node.client(), ClientFile::load),
         invalid(node.root(), MountsFile::load),
     ];
-    for name in [node.servers(), node.monitors()].into_iter().flatten().flatten() {
-        let home = node.of(&name);
-        found.extend([invalid(&home, ServerFile::load), invalid(&home, MonitorFile::load)]);
-    }
-    found.into_iter().flatten().collect()
+    own.into_iter().flatten().chain(invalid_members(node)).collect()
+}
+
+/// Like [`invalid_files`], but only for the servers and monitors.
+pub fn invalid_members(node: &NodeDir) -> Vec<(String, String)> {
+    let names = [node.servers(), node.monitors()].into_iter().flatten().flatten();
+    let check =
+        |home: PathBuf| [invalid(&home, ServerFile::load), invalid(&home, MonitorFile::load)];
+    names.map(|name| node.of(&name)).flat_map(check).flatten().collect()
 }
 
 /// Returns the directory of each member whose key all users can read, with a sentence about it.

@@ -23,7 +23,7 @@ mod domains;
 mod drive;
 mod enroll;
 pub mod fast_server;
-mod invalid_files;
+pub mod invalid_files;
 pub mod join;
 pub mod lend;
 pub mod listen;

@@ -171,7 +171,6 @@ fn add_mounts(dir: &NodeDir, mountpoints: &[PathBuf]) -> anyhow::Result<()> {
 }
 
 /// Returns the errors in configuration files that do not keep the rest of the node from working.
-/// Members report the errors in their own files.
 pub fn mistyped(dir: &NodeDir) -> Vec<String> {
     let mounts = dir
         .mounts()
