@@ -37,6 +37,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
             check.report_on_stderr();
         }
         check.records().await?;
+        check.disks().await?;
         check.stripes().await?;
         let holders = check.advise().await?;
         if arguments.json {

@@ -20,7 +20,7 @@ pub(super) fn kind(request: &Request) -> Option<usize> {
         Request::Put(_) | Request::PutSource(..) | Request::Derive(_) => Some(0),
         Request::Get { .. } => Some(1),
         Request::Image { .. } => Some(2),
-        Request::Verify { .. } => Some(3),
+        Request::Verify { .. } | Request::CompareNames { .. } => Some(3),
         Request::Admit(_) | Request::Fetch(..) | Request::Ping | Request::Recovery(_) => None,
     }
 }

@@ -15,7 +15,7 @@ use super::unsent::{Unsent, hold};
 use super::workers::{Panicked, Workers};
 use okapifs_protocol::crypto::{Identity, Role};
 use okapifs_protocol::types::{Operation, SessionId, StripeId};
-use okapifs_protocol::wire::shards::{Refusal, Request, Response, ShardId, Verdict};
+use okapifs_protocol::wire::shards::{NAME_PARTS, Refusal, Request, Response, ShardId, Verdict};
 use okapifs_protocol::wire::{decode, encode, recovery};
 use okapifs_runtime::net::recovery::adopt;
 use okapifs_runtime::net::rpc;
@@ -122,6 +122,13 @@ impl Service {
                     self.check(asker, Operation::Read, shard.stripe)?;
                 }
                 self.verify(shards, deep).await?
+            }
+            Request::CompareNames { part } => {
+                self.check(asker, Operation::Read, StripeId(1))?;
+                let shared = Arc::clone(&self.shared);
+                let compared = self.scrubber.run(move || compare_names(&shared, part)).await;
+                compared.map_err(|Panicked| Refusal::Disk)??;
+                Response::Compared
             }
             Request::Recovery(request) => {
                 let (shared, caller) = (Arc::clone(&self.shared), asker.identity.clone());
@@ -249,6 +256,18 @@ fn verdicts(shared: &Shared, shards: &[ShardId], deep: bool) -> Vec<Verdict> {
         verdict => verdict,
     };
     shards.iter().map(verdict).collect()
+}
+
+fn compare_names(shared: &Shared, part: u8) -> Result<(), Refusal> {
+    if shared.disk_state() == DiskState::Dead {
+        // A read could hang.
+        return Err(Refusal::Disk);
+    }
+    let mut directories = (0..=u8::MAX).filter(|directory| directory % NAME_PARTS == part);
+    directories.try_for_each(|directory| shared.store.compare_names(directory)).map_err(|error| {
+        log::warn!("a directory of shards cannot be listed: {error}");
+        Refusal::Disk
+    })
 }
 
 /// Any member may compare notices, but only the holder of the authority's key may read backups.
@@ -533,7 +552,8 @@ mod tests {
         let put = Request::Put(id);
         let get = Request::Get { shard: id, first: 0, count: 1 };
         let verify = Request::Verify { shards: vec![id], deep: false };
-        let none = [put.clone(), get.clone(), verify.clone(), image_of(id)];
+        let compare = Request::CompareNames { part: 0 };
+        let none = [put.clone(), get.clone(), verify.clone(), image_of(id), compare];
         for request in none {
             let refused = ask(&service, request, image.clone()).await;
             assert_eq!(refused, Err(Refusal::NoTicket));

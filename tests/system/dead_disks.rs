@@ -30,6 +30,7 @@ tests![
     a_blocked_port_is_reported_until_it_opens: Waits,
     a_dead_boot_disk_is_not_blamed_on_the_data_disk: Waits,
     check_notices_a_truncated_pack: Quick,
+    check_notices_removed_shard_files,
     a_new_disk_that_was_not_mounted_is_pointed_out,
     the_drives_serial_number_is_shown,
 ];
@@ -121,6 +122,20 @@ fn check_notices_a_truncated_pack() {
     shell(&cluster.root(), "truncate --size 80K server-2/packs/*.pack");
     let output = cluster.okapifs(&["check"]);
     assert!(!output.status.success() && text(&output).contains("/c"), "{}", text(&output));
+}
+
+/// The first shard of each server stays, so its disk seems to work.
+fn check_notices_removed_shard_files() {
+    let cluster = Cluster::new(3, 2, 1);
+    let write = |name| format!("head -c 4M /dev/urandom > {name}; sync {name}");
+    shell(&cluster.mnt(), &write("first"));
+    shell(&cluster.root(), "ls server-*/shards/*/*.shard > ../kept");
+    shell(&cluster.mnt(), &write("'two\nlines'"));
+    shell(&cluster.root(), "ls server-*/shards/*/*.shard | grep -vxFf ../kept | xargs rm");
+    let output = cluster.okapifs(&["check"]);
+    let said = text(&output);
+    assert!(!output.status.success() && said.contains("CANNOT BE READ"), "{said}");
+    assert!(said.contains(r#"files: "/two\nlines""#), "{said}");
 }
 
 /// The servers keep running, and their indexes still list every shard.

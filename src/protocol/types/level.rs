@@ -35,6 +35,8 @@ pub const EVICTED_GRANTS_LEVEL: u32 = 7;
 pub const STOPPAGE_LEVEL: u32 = 7;
 /// The leader lists the references of stripes.
 pub const REFERENCES_LEVEL: u32 = 7;
+/// A server compares the names on its disk with its index on request.
+pub const COMPARE_NAMES_LEVEL: u32 = 7;
 /// A directory can be moved at any depth, and the extended attributes of a file have a total limit.
 pub const LIMITS_LEVEL: u32 = 7;
 /// A server can derive a parity shard from the data shards on other servers.

@@ -61,7 +61,14 @@ pub enum Request {
     /// Read a whole shard from memory. Only servers may ask, and they need no ticket. Answered by
     /// [`Response::Image`].
     Fetch(ShardId, Passcode),
+    /// Notice which shards have lost their files, because a [`Request::Verify`] that is not deep
+    /// trusts the server's index. Each call lists one of [`NAME_PARTS`] parts of the disk, and
+    /// needs a ticket to read. Answered by [`Response::Compared`].
+    CompareNames { part: u8 },
 }
+
+/// See [`Request::CompareNames`]. A full disk of 20 TB lists one part in less than a minute.
+pub const NAME_PARTS: u8 = 16;
 
 /// A secret random number with which a mount lets one stripe's parity servers read its data shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
@@ -109,6 +116,8 @@ pub enum Response {
     /// The call was refused.
     Refused(Refusal),
     Recovery(recovery::Response),
+    /// The reply to [`Request::CompareNames`].
+    Compared,
 }
 
 /// Why a server refused a call.

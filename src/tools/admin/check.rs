@@ -1,10 +1,11 @@
 //! The online consistency check of metadata and shards.
 //!
-//! There are two passes, and the cluster stays in use during both. First the monitors check their
-//! own records: references, link counts and extent maps. Then the command scans all stripes in
-//! batches and queries each server for the shards that it should have. With `--data`, the server
-//! also reads every block of those shards. Each suspected problem is checked again before it is
-//! reported, so a stripe that is deleted during the scan causes no false alarm.
+//! There are three passes, and the cluster stays in use during them. First the monitors check their
+//! own records: references, link counts and extent maps. Next each server compares the files on its
+//! disk with its index. Then the command scans all stripes in batches and queries each server for
+//! the shards that it should have. With `--data`, the server also reads every block of those
+//! shards. Each suspected problem is checked again before it is reported, so a stripe that is
+//! deleted during the scan causes no false alarm.
 //!
 //! A shard that could not be checked is not known to be lost, and the verdicts keep the two apart.
 //! An unreachable server affects millions of stripes in the same way. The first of them are listed,
@@ -15,7 +16,10 @@ pub mod lost;
 mod servers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fmt;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -30,6 +34,7 @@ use okapifs_protocol::types::{Ino, ServerId, StripeId, StripeRecord};
 use okapifs_protocol::wire::admin::{Request, Response, counted};
 use okapifs_protocol::wire::holders::Holders;
 use okapifs_protocol::wire::shards::Verdict;
+use okapifs_text::path::quoted;
 use okapifs_text::print;
 
 /// The number of stripes per batch: the most that the leader returns ...
@@ -130,6 +135,19 @@ impl Check {
         Ok(())
     }
 
+    /// Makes the servers notice removed files, unless [`Self::stripes`] will read every shard anyway.
+    pub async fn disks(&mut self) -> anyhow::Result<()> {
+        if self.deep {
+            return Ok(());
+        }
+        for server in self.servers.compare_names(&self.admin).await? {
+            let name = self.servers.name(server);
+            let text = format!("{name} cannot list its shards: see the server's log");
+            self.problem(&text, json!({ "server": self.servers.short_name(server) }));
+        }
+        Ok(())
+    }
+
     /// Checks the shards of all stripes.
     pub async fn stripes(&mut self) -> anyhow::Result<()> {
         let total = self.admin.status().await?.stripes.total;
@@ -206,7 +224,7 @@ impl Check {
         let files = BTreeSet::from_iter(faulty.iter().flat_map(|(_, files, _)| *files).copied());
         let paths = self.admin.paths(files).await?;
         let name = |ino: &Ino| match paths.get(ino) {
-            Some(path) => format!("/{}", String::from_utf8_lossy(path).trim_start_matches('/')),
+            Some(path) => quoted(&Path::new("/").join(OsStr::from_bytes(path))),
             None => format!("inode {ino} (deleted)"),
         };
         for (stripe, files, wrong) in faulty {

@@ -1,6 +1,9 @@
 //! Reports what the cluster would lack without some servers: to check that a machine can be
 //! restarted without disruption, or to estimate the loss from a disaster such as a fire.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
 use super::fleet::Fleet;
 use super::{Admin, machines};
 use okapifs_protocol::types::space::reboot_grace;
@@ -9,6 +12,7 @@ use okapifs_protocol::wire::admin::{
     Losses, MONITORS_FULL, NEXT_REASON, SERVERS_FULL, Stoppage, counted, listed, reason_kind,
     without_majority,
 };
+use okapifs_text::path::quoted;
 use okapifs_text::print;
 
 /// Says whether machines, servers or monitors can be stopped.
@@ -104,7 +108,7 @@ async fn list(admin: &Admin, heading: &str, inos: &[Ino]) -> anyhow::Result<()> 
         if at == 0 {
             print::line(format_args!("{heading}:"));
         }
-        print::line(format_args!("  {}", String::from_utf8_lossy(path)));
+        print::line(format_args!("  {}", quoted(OsStr::from_bytes(path).as_ref())));
     }
     Ok(())
 }

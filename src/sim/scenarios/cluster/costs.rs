@@ -47,6 +47,7 @@ fn a_log_costs_few_syncs_and_its_space_is_freed_promptly() {
 async fn sends_for_check(cluster: &Cluster, machine: &str) -> (ExitCode, u64) {
     let config = find::configured(&cluster.dir.client()).unwrap();
     let mut check = Check::begin(&config, false).await.unwrap();
+    check.disks().await.unwrap();
     let hardware = &cluster.host(machine).machine.hardware;
     hardware.lock().work = Some(Work::default());
     check.stripes().await.unwrap();

@@ -14,12 +14,13 @@ use tokio::time::Instant;
 use crate::admin::extents::server_text;
 use crate::admin::{Admin, payload};
 use okapifs_protocol::crypto::{Credentials, Role};
+use okapifs_protocol::types::level::COMPARE_NAMES_LEVEL;
 use okapifs_protocol::types::{
     PlacementMap, ServerId, ShardIndex, SignedTicket, StripeRecord, TICKET_LIFE,
 };
 use okapifs_protocol::wire;
 use okapifs_protocol::wire::admin::ServerStatus;
-use okapifs_protocol::wire::shards::{self, ShardId, Verdict};
+use okapifs_protocol::wire::shards::{self, NAME_PARTS, ShardId, Verdict};
 use okapifs_runtime::net::rpc::Connection;
 use okapifs_text::print;
 
@@ -93,6 +94,29 @@ impl Servers {
     pub(super) async fn connect_all(&mut self, admin: &Admin) -> anyhow::Result<()> {
         let nothing = self.placement.servers.iter().map(|server| (server.id, Vec::new())).collect();
         self.collect(admin, nothing).await.map(drop)
+    }
+
+    /// Makes the servers notice the shards whose files were removed. Returns the servers that
+    /// cannot list their disks. A server that restarts meanwhile lists its disk by itself.
+    pub(super) async fn compare_names(&mut self, admin: &Admin) -> anyhow::Result<Vec<ServerId>> {
+        let bar = print::progress(NAME_PARTS.into(), "listing the servers' disks");
+        let mut failed = Vec::new();
+        for part in 0..NAME_PARTS {
+            self.connect_all(admin).await?;
+            let able = self.links.iter().filter(|(server, link)| {
+                link.connection.level() >= COMPARE_NAMES_LEVEL && !failed.contains(*server)
+            });
+            let asking = able.map(|(server, link)| async move {
+                let request = shards::Request::CompareNames { part };
+                let error = ask(&link.connection, &request, VERIFY_TIMEOUT).await.err()?;
+                log::debug!("server {server} has not listed its disk: {error:#}");
+                (!link.connection.is_closed()).then_some(*server)
+            });
+            failed.extend(join_all(asking).await.into_iter().flatten());
+            bar.inc(1);
+        }
+        bar.finish_and_clear();
+        Ok(failed)
     }
 
     async fn collect(
