@@ -191,8 +191,7 @@ impl<'a> History<'a> {
     }
 
     /// Syncs the whole mount, as `okapifs sync` does, or through an fsync of the directory `dir`.
-    /// Either reports what other programs lose while it waits: a write that the cluster refuses, or
-    /// a mapped page that is parked.
+    /// Either reports a mapped page of another program that is parked while it waits.
     pub(super) async fn sync(
         &self,
         mount: &Mount,
@@ -209,8 +208,7 @@ impl<'a> History<'a> {
         };
         let request = async |thread: &Thread<'_>| {
             let (before, synced) = (parked(), thread.request(sync).await);
-            let may_be_refused = self.cluster.host(machine).state.lock().may_be_read_only;
-            thread.may_fail.set(thread.may_fail.get() || may_be_refused || parked() > before);
+            thread.may_fail.set(thread.may_fail.get() || parked() > before);
             synced
         };
         let what = dir.map_or("sync".to_owned(), |dir| format!("fsync the directory {dir}"));

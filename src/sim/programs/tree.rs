@@ -269,9 +269,15 @@ impl<'a> Tree<'a> {
     async fn sync_directory(&self, mount: &Mount, dir: Tag) {
         let ino = self.ino(mount, dir);
         let covered = self.knowledge(mount, |known| known.unsaved);
-        let (span, answer) = self.history.sync(mount, Some(ino), &[]).await;
+        let (span, answer) = self.history.sync(mount, Some(ino), &[Errno::Io]).await;
+        // It reports the writes that the cluster has refused meanwhile.
+        let host = self.history.cluster.host(&mount.process.machine.name);
+        if answer == Some(Err(Errno::Io)) && !host.state.lock().may_be_read_only {
+            self.history.fail(Checker::Errors, span.ended, "the fsync of a directory has failed");
+        }
+        let answer = answer.and_then(Result::ok);
         self.knowledge(mount, |known| known.unsaved = known.unsaved.saturating_sub(covered));
-        self.record(span, Some(answer.map_or(Call::Reported(dir), |_| Call::SyncDirectory(dir))));
+        self.record(span, Some(answer.map_or(Call::Reported(dir), |()| Call::SyncDirectory(dir))));
     }
 
     async fn sync_file(&self, mount: &Mount, file: Tag) {
