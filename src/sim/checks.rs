@@ -2,6 +2,7 @@
 //! once the faults are healed and the programs have ended.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use super::checker::Checker;
 use super::cluster::{Cluster, Host, Mount};
 use super::overdue::Overdue;
 use okapifs_client::Fs;
+use okapifs_config::find;
 use okapifs_monitor::counted::View;
 use okapifs_monitor::namespace::query::{self, Exposure, Figures, Outage, ShardCounts};
 use okapifs_monitor::namespace::{check, courtesy};
@@ -25,6 +27,7 @@ use okapifs_protocol::wire::shards::{ShardId, Verdict};
 use okapifs_runtime::random::Random;
 use okapifs_runtime::sim::world;
 use okapifs_server::store::Store;
+use okapifs_tools::admin::check::Check;
 use okapifs_tools::admin::payload;
 
 /// How long the cluster may take for each step of coming to rest.
@@ -126,6 +129,16 @@ pub(super) async fn check_at_rest(cluster: &Cluster) {
         Ok(())
     })
     .await;
+}
+
+/// Runs `okapifs check`, with `--data` if `deep` is set, and fails if it finds a problem.
+pub(super) async fn run_check(cluster: &Cluster, deep: bool) -> anyhow::Result<()> {
+    let mut check = Check::begin(&find::configured(&cluster.dir.client())?, deep).await?;
+    check.records().await?;
+    check.disks().await?;
+    check.stripes().await?;
+    ensure!(check.conclude() == ExitCode::SUCCESS, "`okapifs check` has found problems");
+    Ok(())
 }
 
 /// Compares each running monitor's counts with walks over its state. Returns false if a monitor has

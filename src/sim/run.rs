@@ -81,6 +81,7 @@ pub(super) fn run(plan: Plan) -> ! {
         let reached = std::mem::take(&mut *world::get().reached.lock());
         checks::wait_for_newest_level(cluster).await;
         checks::check_at_rest(cluster).await;
+        eventually(Checker::Redundancy, async || checks::run_check(cluster, false).await).await;
         // A new process has nothing cached, so it reads what the servers have now.
         cluster.host("mount-1").restart().await;
         eventually(Checker::Liveness, async || cluster.are_mounted()).await;

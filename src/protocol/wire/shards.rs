@@ -67,7 +67,7 @@ pub enum Request {
     CompareNames { part: u8 },
 }
 
-/// See [`Request::CompareNames`]. A full disk of 20 TB lists one part in less than a minute.
+/// A large disk takes too long to list for one [`Request::CompareNames`].
 pub const NAME_PARTS: u8 = 16;
 
 /// A secret random number with which a mount lets one stripe's parity servers read its data shards.

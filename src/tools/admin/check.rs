@@ -33,7 +33,7 @@ use okapifs_config::find;
 use okapifs_protocol::types::{Ino, ServerId, StripeId, StripeRecord};
 use okapifs_protocol::wire::admin::{Request, Response, counted};
 use okapifs_protocol::wire::holders::Holders;
-use okapifs_protocol::wire::shards::Verdict;
+use okapifs_protocol::wire::shards::{NAME_PARTS, Verdict};
 use okapifs_text::path::quoted;
 use okapifs_text::print;
 
@@ -135,16 +135,11 @@ impl Check {
         Ok(())
     }
 
-    /// Makes the servers notice removed files, unless [`Self::stripes`] will read every shard anyway.
+    /// Makes the servers notice removed files. One that is unreachable does that when it returns.
     pub async fn disks(&mut self) -> anyhow::Result<()> {
-        if self.deep {
-            return Ok(());
-        }
-        for server in self.servers.compare_names(&self.admin).await? {
-            let name = self.servers.name(server);
-            let text = format!("{name} cannot list its shards: see the server's log");
-            self.problem(&text, json!({ "server": self.servers.short_name(server) }));
-        }
+        let bar = print::progress(NAME_PARTS.into(), "listing the servers' disks");
+        self.servers.compare_names(&self.admin, &bar).await?;
+        bar.finish_and_clear();
         Ok(())
     }
 
@@ -165,6 +160,7 @@ impl Check {
             if end {
                 bar.finish_and_clear();
                 self.tell_unlisted();
+                self.tell_failed_listings();
                 return Ok(());
             }
         }
@@ -304,6 +300,14 @@ impl Check {
                 counted(*shards, "more shard"),
                 self.servers.name(*server)
             ));
+        }
+    }
+
+    fn tell_failed_listings(&mut self) {
+        for server in self.servers.failed_to_list.clone() {
+            let name = self.servers.name(server);
+            let text = format!("{name} cannot list its shards: see the server's log");
+            self.problem(&text, json!({ "server": self.servers.short_name(server) }));
         }
     }
 

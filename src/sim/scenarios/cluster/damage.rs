@@ -5,24 +5,27 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::{MIB, check_data, used_bytes, wait_for_status};
+use super::{MIB, used_bytes, wait_for_status};
 use crate::checker::Checker;
-use crate::checks::{check_at_rest, check_leaks, eventually, wait_until_healthy};
+use crate::checks::{check_at_rest, check_leaks, eventually, run_check, wait_until_healthy};
 use crate::cluster::Shape;
 use crate::faults::{Fault, Kind};
 use crate::files::{Files, content};
 use crate::run::scenario;
+use okapifs_config::find;
 use okapifs_protocol::types::{Errno, Ino, VolumeChanges};
 use okapifs_protocol::wire::admin::Request;
+use okapifs_protocol::wire::holders::Holders;
 use okapifs_runtime::disk::{Access, Disk};
 use okapifs_runtime::random::{Random, SystemRandom};
+use okapifs_tools::admin::check::Check;
 
 /// No shard of the stripe is intact, but each has lost a different block.
 #[test]
 fn a_stripe_with_damage_in_every_shard_is_read_and_repaired() {
     scenario(Shape::SMALL, async |cluster| {
         Files::on(cluster, 1).fill("file", MIB).await;
-        check_data(cluster).await.unwrap();
+        run_check(cluster, true).await.unwrap();
         for (block, host) in (1..).zip(cluster.of_role("server")) {
             let disk = host.machine.disk(&cluster.dir.of(&host.machine.name));
             let shard = disk.files().into_iter().find(|path| path.starts_with("shards/")).unwrap();
@@ -30,8 +33,31 @@ fn a_stripe_with_damage_in_every_shard_is_read_and_repaired() {
             disk.flip(&shard, length as usize - block * 4096, 0);
         }
         Files::on(cluster, 2).assert_filled("file", MIB).await;
-        eventually(Checker::Redundancy, async || check_data(cluster).await).await;
+        eventually(Checker::Redundancy, async || run_check(cluster, true).await).await;
         check_at_rest(cluster).await;
+    });
+}
+
+#[test]
+fn check_notices_a_removed_file_on_a_server_that_returns_after_the_listing() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (writer, config) = (Files::on(cluster, 1), find::configured(&cluster.dir.client()));
+        let disk = cluster.host("server-1").machine.disk(&cluster.dir.of("server-1"));
+        // The first shard stays, so that the disk seems to work.
+        writer.fill("first", MIB).await;
+        let kept = disk.files();
+        writer.fill("second", MIB).await;
+        let is_new = |path: &String| path.starts_with("shards/") && !kept.contains(path);
+        let shard = disk.files().into_iter().find(is_new).unwrap();
+
+        let mut check = Check::begin(&config.unwrap(), false).await.unwrap();
+        Fault::new(Kind::Cut, &["server-1"]).during(cluster, check.disks()).await.unwrap();
+        sleep(Duration::from_secs(60)).await;
+        wait_until_healthy(cluster).await;
+        disk.remove(&shard).unwrap();
+        check.stripes().await.unwrap();
+        let said = check.json(&Holders::default()).to_string();
+        assert!(said.contains("missing") && said.contains("/second"), "{said}");
     });
 }
 

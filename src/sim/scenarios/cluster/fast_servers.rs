@@ -9,11 +9,11 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::sleep;
 
+use super::MIB;
 use super::workload::longest_wait;
-use super::{MIB, check_data};
 use crate::administrator::{remove_server, set_class};
 use crate::checker::Checker;
-use crate::checks::{check_at_rest, eventually, wait_until_healthy};
+use crate::checks::{check_at_rest, eventually, run_check, wait_until_healthy};
 use crate::cluster::{Cluster, FastServers, Shape};
 use crate::faults::{Fault, Kind};
 use crate::files::{Files, content};
@@ -118,7 +118,7 @@ fn five_times_the_capacity_of_the_ssds_drops_no_history() {
         }
         assert_eq!(cluster.stripes()[0].id, old, "only the history keeps it");
         has_layout(cluster, "alone 0", "2+1, 0 fast").await.unwrap();
-        check_data(cluster).await.unwrap();
+        run_check(cluster, true).await.unwrap();
     });
 }
 

@@ -10,9 +10,9 @@ use futures::future::join_all;
 use tokio::sync::watch;
 
 use super::workload::longest_wait;
-use super::{MIB, assert_stays, check_data, wait_for_status};
+use super::{MIB, assert_stays, wait_for_status};
 use crate::checker::Checker;
-use crate::checks::eventually;
+use crate::checks::{eventually, run_check};
 use crate::cluster::{Cluster, Shape};
 use crate::files::Files;
 use crate::run::scenario;
@@ -145,7 +145,7 @@ fn all_lenders_leave_at_once_and_come_back() {
                 Ok(())
             })
             .await;
-            check_data(cluster).await.unwrap();
+            run_check(cluster, true).await.unwrap();
         })
         .await;
         assert!(lenders.iter().all(|one| one.files("backup/metadata").is_empty()));

@@ -32,7 +32,6 @@ mod unreachable;
 mod upgrades;
 mod workload;
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -41,10 +40,8 @@ use tokio::time::{Instant, sleep};
 use crate::checker::Checker;
 use crate::checks::eventually;
 use crate::cluster::Cluster;
-use okapifs_config::find;
 use okapifs_protocol::types::MonitorRole;
 use okapifs_protocol::wire::admin::{ServerStatus, Status};
-use okapifs_tools::admin::check::Check;
 
 const MIB: usize = 1 << 20;
 
@@ -85,13 +82,4 @@ fn server<'a>(status: &'a Status, name: &str) -> Option<&'a ServerStatus> {
 /// The size of the shards on all servers.
 fn used_bytes(status: &Status) -> u64 {
     status.servers.iter().map(|server| server.used_bytes).sum()
-}
-
-/// Runs `okapifs check --data`, and fails if it finds a problem.
-async fn check_data(cluster: &Cluster) -> anyhow::Result<()> {
-    let mut check = Check::begin(&find::configured(&cluster.dir.client())?, true).await?;
-    check.records().await?;
-    check.stripes().await?;
-    ensure!(check.conclude() == ExitCode::SUCCESS, "`check --data` has found problems");
-    Ok(())
 }

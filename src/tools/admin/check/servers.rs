@@ -3,12 +3,16 @@
 //! A check can take days, so servers restart, move and join while it runs. A server that stops
 //! answering gets a few seconds to return. After that it is tried only now and then, so that it
 //! cannot cost a timeout for each of its stripes.
+//!
+//! Without `--data`, a server answers from its index, which still has the shards whose files were
+//! removed. So its verdicts count only after it has compared its disk with that index.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::join_all;
+use indicatif::ProgressBar;
 use tokio::time::Instant;
 
 use crate::admin::extents::server_text;
@@ -45,6 +49,10 @@ pub(super) struct Servers {
     links: BTreeMap<ServerId, Link>,
     /// The time of the next attempt for each server that did not.
     silent: BTreeMap<ServerId, Instant>,
+    /// How many of the [`NAME_PARTS`] each server has compared.
+    compared: BTreeMap<ServerId, u8>,
+    /// The servers that answer, but cannot list their disks.
+    pub(super) failed_to_list: BTreeSet<ServerId>,
 }
 
 #[derive(Clone)]
@@ -68,6 +76,8 @@ impl Servers {
             deep,
             links: BTreeMap::new(),
             silent: BTreeMap::new(),
+            compared: BTreeMap::new(),
+            failed_to_list: BTreeSet::new(),
         })
     }
 
@@ -87,7 +97,10 @@ impl Servers {
         admin: &Admin,
         stripes: impl Iterator<Item = &'a StripeRecord>,
     ) -> anyhow::Result<HashMap<(ServerId, ShardId), Verdict>> {
-        self.collect(admin, shards_by_server(stripes)).await
+        self.compare_names(admin, &ProgressBar::hidden()).await?;
+        let mut verdicts = self.collect(admin, shards_by_server(stripes)).await?;
+        verdicts.retain(|(server, _), _| self.next_part(*server).is_none());
+        Ok(verdicts)
     }
 
     /// Connects to all servers, so that the unreachable ones are named before the long passes.
@@ -96,27 +109,42 @@ impl Servers {
         self.collect(admin, nothing).await.map(drop)
     }
 
-    /// Makes the servers notice the shards whose files were removed. Returns the servers that
-    /// cannot list their disks. A server that restarts meanwhile lists its disk by itself.
-    pub(super) async fn compare_names(&mut self, admin: &Admin) -> anyhow::Result<Vec<ServerId>> {
-        let bar = print::progress(NAME_PARTS.into(), "listing the servers' disks");
-        let mut failed = Vec::new();
+    /// Returns the part of its disk that a connected server has to compare next, if any.
+    fn next_part(&self, server: ServerId) -> Option<u8> {
+        let is_able = self.links.get(&server)?.connection.level() >= COMPARE_NAMES_LEVEL
+            && !self.failed_to_list.contains(&server);
+        let part = self.compared.get(&server).copied().unwrap_or(0);
+        (!self.deep && is_able && part < NAME_PARTS).then_some(part)
+    }
+
+    /// Lets each connected server compare the parts of its disk that it has not compared yet.
+    pub(super) async fn compare_names(
+        &mut self,
+        admin: &Admin,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<()> {
         for part in 0..NAME_PARTS {
-            self.connect_all(admin).await?;
-            let able = self.links.iter().filter(|(server, link)| {
-                link.connection.level() >= COMPARE_NAMES_LEVEL && !failed.contains(*server)
+            let due = self.links.keys().copied().filter(|it| self.next_part(*it) == Some(part));
+            let due = Vec::from_iter(due);
+            // This renews the connections and their tickets.
+            self.collect(admin, due.iter().map(|server| (*server, Vec::new())).collect()).await?;
+            let request = &shards::Request::CompareNames { part };
+            let links = self.links.iter().filter(|(server, _)| due.contains(server));
+            let asking = links.map(|(server, Link { connection, .. })| async move {
+                (*server, ask(connection, request, VERIFY_TIMEOUT).await, connection.is_closed())
             });
-            let asking = able.map(|(server, link)| async move {
-                let request = shards::Request::CompareNames { part };
-                let error = ask(&link.connection, &request, VERIFY_TIMEOUT).await.err()?;
-                log::debug!("server {server} has not listed its disk: {error:#}");
-                (!link.connection.is_closed()).then_some(*server)
-            });
-            failed.extend(join_all(asking).await.into_iter().flatten());
+            for (server, answer, is_closed) in join_all(asking).await {
+                match answer {
+                    Ok(_) => _ = self.compared.insert(server, part + 1),
+                    Err(error) => {
+                        log::debug!("server {server} has not listed its disk: {error:#}");
+                        self.failed_to_list.extend((!is_closed).then_some(server));
+                    }
+                }
+            }
             bar.inc(1);
         }
-        bar.finish_and_clear();
-        Ok(failed)
+        Ok(())
     }
 
     async fn collect(

@@ -18,9 +18,9 @@ use tokio::time::{Instant, sleep};
 
 use self::ledger::{Acknowledged, Ledger};
 use super::in_flight::{byte, set};
-use super::{check_data, wait_until_all_vote};
+use super::wait_until_all_vote;
 use crate::checker::Checker;
-use crate::checks::{check_at_rest, check_leaks, eventually, wait_until_healthy};
+use crate::checks::{check_at_rest, check_leaks, eventually, run_check, wait_until_healthy};
 use crate::cluster::{Cluster, Host, Shape};
 use crate::faults::{Fault, Kind};
 use crate::files::Files;
@@ -205,7 +205,7 @@ async fn story(cluster: &Cluster, old: &[Arc<Host>], spares: &[Arc<Host>]) {
     let next = files.open("database").await.unwrap();
     eventually(Checker::Locks, async || Ok(set(&files, next, lock).await?)).await;
     files.close(next).await.unwrap();
-    eventually(Checker::Liveness, async || check_data(cluster).await).await;
+    eventually(Checker::Liveness, async || run_check(cluster, true).await).await;
 
     for server in cluster.of_role("server").filter(|host| host.is_running()) {
         admin
