@@ -25,9 +25,9 @@ use okapifs_config::{find, turn};
 use okapifs_fuse::{self as fuse, MountError};
 use okapifs_gui::links;
 use okapifs_node::deadline::{Deadline, READY_TIMEOUT};
-use okapifs_node::invalid_files::invalid_members;
+use okapifs_node::invalid_files::invalid_files;
 use okapifs_node::listen::{Stopped, Target};
-use okapifs_node::prepare::{Prepared, Shape, mistyped, mountpoints, prepare};
+use okapifs_node::prepare::{Prepared, Shape, mountpoints, prepare};
 use okapifs_node::readiness::{
     self, MONITOR_COUNTS, known_outlook, no_majority, role, unseen, wait_until_all_works,
 };
@@ -136,7 +136,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             }
         };
         let broken: Vec<String> = match works {
-            Ok(broken) => [other_mistakes(&dir, &broken.concat()), broken, mistyped(&dir)].concat(),
+            Ok(broken) => [other_mistakes(&dir, &broken.concat()), broken].concat(),
             Err(error) => {
                 supervision.give_up(&dir, &before).await?;
                 let mistakes = other_mistakes(&dir, &format!("{error:#}"));
@@ -150,10 +150,10 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     })
 }
 
-/// Returns the mistakes in the members' files, except in those that `told` names. A member that
-/// hangs or is stopping has not read its file yet, and so reports none.
+/// Returns the mistakes in the node's files, except in those that `told` names. A member reports
+/// its own mistake only if it starts, which one that hangs or is stopping does not.
 fn other_mistakes(dir: &NodeDir, told: &str) -> Vec<String> {
-    let untold = invalid_members(dir).into_iter().filter(|(path, _)| !told.contains(path));
+    let untold = invalid_files(dir).into_iter().filter(|(path, _)| !told.contains(path));
     untold.map(|(_, mistake)| mistake).collect()
 }
 
@@ -343,7 +343,7 @@ fn program() -> String {
 
 /// Says how to use a mount that works, or else how to get one.
 fn first_step(dir: &NodeDir, cluster: &find::Cluster) -> anyhow::Result<String> {
-    // `mistyped` reports a list of mounts that cannot be read.
+    // `other_mistakes` reports a list of mounts that cannot be read.
     let mounts = dir.mounts().unwrap_or_default();
     for mount in &mounts {
         if dir.process(&mount_unit(&mount.at).name).is_some() && fuse::is_seen(&mount.at)? {

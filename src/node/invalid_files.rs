@@ -2,7 +2,7 @@
 //! its disks expose.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use okapifs_config::node_dir::NodeDir;
 use okapifs_config::{
@@ -10,21 +10,18 @@ use okapifs_config::{
 };
 
 /// Returns the path of each such file, with a sentence about its mistake.
-pub(crate) fn invalid_files(node: &NodeDir) -> Vec<(String, String)> {
-    let own = [
+pub fn invalid_files(node: &NodeDir) -> Vec<(String, String)> {
+    let mut found = vec![
         invalid(&node.agent(), AgentFile::load_valid),
         invalid(&node.client(), ClientFile::load),
-        invalid(node.root(), MountsFile::load),
+        invalid(node.root(), MountsFile::load)
+            .map(|(path, why)| (path, format!("{why}; until then, none of its entries starts"))),
     ];
-    own.into_iter().flatten().chain(invalid_members(node)).collect()
-}
-
-/// Like [`invalid_files`], but only for the servers and monitors.
-pub fn invalid_members(node: &NodeDir) -> Vec<(String, String)> {
-    let names = [node.servers(), node.monitors()].into_iter().flatten().flatten();
-    let check =
-        |home: PathBuf| [invalid(&home, ServerFile::load), invalid(&home, MonitorFile::load)];
-    names.map(|name| node.of(&name)).flat_map(check).flatten().collect()
+    for name in [node.servers(), node.monitors()].into_iter().flatten().flatten() {
+        let home = node.of(&name);
+        found.extend([invalid(&home, ServerFile::load), invalid(&home, MonitorFile::load)]);
+    }
+    found.into_iter().flatten().collect()
 }
 
 /// Returns the directory of each member whose key all users can read, with a sentence about it.

@@ -9,7 +9,7 @@ use super::listen::{self, Stopped, Target};
 use super::ports::{self, ANY_PORT};
 use super::{create, new_server};
 use okapifs_config::node_dir::{NodeDir, make_dir, mount_unit};
-use okapifs_config::{AgentFile, ClusterFile, ConfigFile, MountEntry, MountsFile};
+use okapifs_config::{ClusterFile, ConfigFile, MountEntry, MountsFile};
 use okapifs_fuse as fuse;
 use okapifs_protocol::types::Width;
 use okapifs_runtime::system::ReservedPort;
@@ -153,7 +153,7 @@ fn make_mountpoint(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Adds mounts to the node, and creates the mountpoints of all its mounts. Nothing is added if the
-/// file is unreadable, which [`mistyped`] reports.
+/// file is unreadable, which `up` reports at its end.
 fn add_mounts(dir: &NodeDir, mountpoints: &[PathBuf]) -> anyhow::Result<()> {
     let Ok(mut mount) = dir.mounts() else { return Ok(()) };
     for known in &mount {
@@ -168,14 +168,4 @@ fn add_mounts(dir: &NodeDir, mountpoints: &[PathBuf]) -> anyhow::Result<()> {
         return Ok(());
     }
     MountsFile { mount }.save(dir.root())
-}
-
-/// Returns the errors in configuration files that do not keep the rest of the node from working.
-pub fn mistyped(dir: &NodeDir) -> Vec<String> {
-    let mounts = dir
-        .mounts()
-        .err()
-        .map(|error| format!("{error:#}; until then, none of its entries starts"));
-    let agent = AgentFile::load(&dir.agent()).err().map(|error| format!("{error:#}"));
-    mounts.into_iter().chain(agent).collect()
 }
