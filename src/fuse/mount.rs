@@ -576,11 +576,12 @@ fn take_off(root: &File) -> io::Result<()> {
 /// Unmounts whichever filesystem is visible at `path`, without sending it a request.
 ///
 /// # Errors
-/// The error from umount(2). A mount that is in use gives EBUSY unless `lazy` is set, in which case
-/// programs keep their open files.
+/// The error from umount(2). A mount that is in use gives EBUSY unless a flag is set. With `lazy`
+/// programs keep their open files, and with `force` they get errors.
 pub fn unmount(path: &Path, force: bool, lazy: bool) -> io::Result<()> {
     let flag = |wanted, flag| if wanted { flag } else { UnmountFlags::empty() };
-    umount2(path, flag(force, UnmountFlags::FORCE) | flag(lazy, UnmountFlags::DETACH))
+    // Alone, MNT_FORCE aborts the connection of a mount that is in use, and then gives EBUSY.
+    umount2(path, flag(force, UnmountFlags::FORCE) | flag(force || lazy, UnmountFlags::DETACH))
 }
 
 /// Returns the device number, `MAJOR:MINOR`, of the filesystem visible at `path`, without sending

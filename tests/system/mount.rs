@@ -35,6 +35,7 @@ tests![
     up_mounts_again_right_after_an_unmount,
     unmounting_finishes_while_the_cluster_is_unreachable: Waits,
     the_keeper_of_an_old_mount_does_not_touch_the_next_mount,
+    a_forced_unmount_ends_a_mount_that_is_in_use,
     a_mount_that_is_cut_off_the_kernel_is_back,
     nothing_dead_is_left_when_all_is_stopped,
     a_client_learns_where_the_monitors_are,
@@ -594,14 +595,24 @@ fn the_keeper_of_an_old_mount_does_not_touch_the_next_mount() {
     success(Command::new(OKAPIFS).arg("umount").arg(&before));
 }
 
-/// `umount -f` cuts the connection first, and only then finds that programs use the mount.
+fn a_forced_unmount_ends_a_mount_that_is_in_use() {
+    let mut cluster = Cluster::new(3, 2, 1);
+    let mount = cluster.add_mount();
+    let mut open = File::create(mount.join("file")).expect("created");
+    open.write_all(b"content").expect("written");
+    success(Command::new(OKAPIFS).args(["umount", "-f"]).arg(&mount));
+    assert_eq!(fs::read(cluster.mnt().join("file")).expect("read"), b"content");
+    assert!(open.write_all(b"more").is_err() && !is_mounted(&mount));
+}
+
+/// Without its helper, `umount -f` cuts the connection first, and only then finds that programs use the mount.
 fn a_mount_that_is_cut_off_the_kernel_is_back() {
     let cluster = Cluster::supervised(3, 2, 1);
     let file = cluster.mnt().join("file");
     fs::write(&file, "content").expect("written");
     cluster.sync();
     let open = File::open(&file).expect("opened");
-    let forced = Command::new("umount").arg("-f").arg(cluster.mnt()).output().expect("run");
+    let forced = Command::new("umount").arg("-if").arg(cluster.mnt()).output().expect("run");
     assert!(!forced.status.success(), "it was in use");
     wait_for("it is mounted again", Duration::from_secs(30), || {
         (fs::read(&file).ok()? == b"content").then_some(())
