@@ -122,8 +122,11 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     };
     let Prepared { ports, stopped } = prepare(&dir, shape, asked, &mountpoints)?;
     let before = dir.running();
+    let explain = |error: anyhow::Error| {
+        other_mistakes(&dir, &format!("{error:#}")).into_iter().fold(error, anyhow::Error::context)
+    };
     admin::block_on(async {
-        let mut supervision = supervise(&dir, arguments, stopped).await?;
+        let mut supervision = supervise(&dir, arguments, stopped).await.map_err(explain)?;
         let deadline = Deadline::default();
         let works = tokio::select! {
             works = wait_until_all_works(&dir, &deadline) => works,
@@ -139,8 +142,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             Ok(broken) => [other_mistakes(&dir, &broken.concat()), broken].concat(),
             Err(error) => {
                 supervision.give_up(&dir, &before).await?;
-                let mistakes = other_mistakes(&dir, &format!("{error:#}"));
-                return Err(mistakes.into_iter().fold(error, anyhow::Error::context));
+                return Err(explain(error));
             }
         };
         report(&dir, &supervision, arguments.listen.is_some()).await?;

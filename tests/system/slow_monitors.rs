@@ -21,7 +21,7 @@ tests![
     up_continues_without_a_learner_that_does_not_catch_up,
     up_gives_up_on_a_stuck_monitor_and_quotes_its_log: Waits,
     up_names_the_mistake_that_keeps_a_hung_monitor_from_restarting: Waits,
-    up_names_the_mistake_of_a_hung_server,
+    up_names_the_mistake_of_a_hung_server_or_agent: Waits,
     a_monitor_catches_up_over_a_slow_link: Waits,
 ];
 
@@ -124,16 +124,20 @@ fn up_names_the_mistake_that_keeps_a_hung_monitor_from_restarting() {
     assert!(said.contains("monitor-1 does not work") && said.contains("monitor.toml"), "{said}");
 }
 
-fn up_names_the_mistake_of_a_hung_server() {
+fn up_names_the_mistake_of_a_hung_server_or_agent() {
     let cluster = Cluster::supervised(3, 2, 1);
-    let (path, pid) = (cluster.root().join("server-1/server.toml"), cluster.unit_pid("server-1"));
-    let settings = fs::read_to_string(&path).expect("read");
-    send(pid, libc::SIGSTOP);
-    fs::write(&path, format!("{settings}scrub_dys = 5\n")).expect("written");
-    let output = cluster.okapifs(&["up", &cluster.root().to_string_lossy(), "--detach"]);
-    fs::write(&path, settings).expect("written");
-    send(pid, libc::SIGCONT);
-    assert!(!output.status.success() && text(&output).contains("scrub_dys"), "{}", text(&output));
+    let server = ("server-1/server.toml", cluster.unit_pid("server-1"));
+    for (file, pid) in [server, ("agent/agent.toml", cluster.agent_pid())] {
+        let path = cluster.root().join(file);
+        let settings = fs::read_to_string(&path).expect("read");
+        send(pid, libc::SIGSTOP);
+        fs::write(&path, format!("{settings}scrub_dys = 5\n")).expect("written");
+        let output = cluster.okapifs(&["up", &cluster.root().to_string_lossy(), "--detach"]);
+        fs::write(&path, settings).expect("written");
+        send(pid, libc::SIGCONT);
+        let said = text(&output);
+        assert!(!output.status.success() && said.contains("scrub_dys"), "{file}: {said}");
+    }
 }
 
 fn up_continues_without_a_learner_that_does_not_catch_up() {
