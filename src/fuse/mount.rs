@@ -231,8 +231,11 @@ impl Mount {
             return Err(error);
         }
         // During an unmount, the kernel closes the connection before it removes the mount.
+        // After a forced unmount, the filesystem exists for as long as programs use it.
         let since = Instant::now();
-        while self.connection.exists().map_or_else(|| self.is_mounted(), Ok)? {
+        while self.connection.exists().map_or_else(|| self.is_mounted(), Ok)?
+            && mountpoint::is_there(&self.mountpoint)?
+        {
             if since.elapsed() > UNMOUNTING {
                 return Err(io::Error::other(
                     "it was aborted, or a request has waited for longer than the sysctl fs.fuse.max_request_timeout allows",

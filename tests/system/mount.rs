@@ -35,7 +35,7 @@ tests![
     up_mounts_again_right_after_an_unmount,
     unmounting_finishes_while_the_cluster_is_unreachable: Waits,
     the_keeper_of_an_old_mount_does_not_touch_the_next_mount,
-    a_forced_unmount_ends_a_mount_that_is_in_use,
+    a_forced_unmount_ends_a_mount_that_is_in_use: Waits,
     a_mount_that_is_cut_off_the_kernel_is_back,
     nothing_dead_is_left_when_all_is_stopped,
     a_client_learns_where_the_monitors_are,
@@ -596,13 +596,15 @@ fn the_keeper_of_an_old_mount_does_not_touch_the_next_mount() {
 }
 
 fn a_forced_unmount_ends_a_mount_that_is_in_use() {
-    let mut cluster = Cluster::new(3, 2, 1);
-    let mount = cluster.add_mount();
-    let mut open = File::create(mount.join("file")).expect("created");
+    let cluster = Cluster::supervised(3, 2, 1);
+    let (mount, file) = (cluster.mnt(), cluster.mnt().join("file"));
+    let mut open = File::create(&file).expect("created");
     open.write_all(b"content").expect("written");
     success(Command::new(OKAPIFS).args(["umount", "-f"]).arg(&mount));
-    assert_eq!(fs::read(cluster.mnt().join("file")).expect("read"), b"content");
-    assert!(open.write_all(b"more").is_err() && !is_mounted(&mount));
+    assert!(open.write_all(b"more").is_err());
+    stays("it is unmounted", Duration::from_secs(5), || !is_mounted(&mount));
+    cluster.up();
+    assert_eq!(fs::read(file).expect("read"), b"content");
 }
 
 /// Without its helper, `umount -f` cuts the connection first, and only then finds that programs use the mount.
