@@ -21,7 +21,7 @@ use okapifs_mount::flush_status::{FlushWaiter, Occasion};
 use okapifs_runtime::system::mount_sync::sync_mount;
 use okapifs_text::print;
 
-/// How long to wait for the cluster if the mount's daemon cannot report on its flush.
+/// How long to wait for a sync before the unmount.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Unmount and wait until all written data is stored in the cluster.
@@ -56,16 +56,15 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let device =
         fuse::device_at(mountpoint).with_context(|| format!("{at} cannot be unmounted"))?;
     // Connect before unmounting, because the daemon may exit right afterwards.
-    let process = match FlushWaiter::find(&device) {
-        Ok(process) => Some(process),
-        // The daemon was killed, or is from a release without that socket.
-        Err(error) => {
-            log::info!("the process of {at} does not answer: {error}");
-            sync(mountpoint)?;
-            None
-        }
-    };
-    match fuse::unmount(mountpoint, *force, *lazy) {
+    let process = FlushWaiter::find(&device)
+        .inspect_err(|error| log::info!("the process of {at} does not answer: {error}"))
+        .ok();
+    // A daemon that was killed reports nothing, and `force` makes the kernel drop mapped pages.
+    if (process.is_none() || *force) && fuse::is_seen(mountpoint)? {
+        sync(mountpoint)?;
+    }
+    // Alone, MNT_FORCE aborts the connection of a mount that is in use, and then gives EBUSY.
+    match fuse::unmount(mountpoint, *force, *lazy || *force) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => bail!("{at} is not mounted"),
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => bail!(
             "{at} is in use: stop the programs that `fuser -vm {at}` names, or unmount it with `umount -l`, which takes \

@@ -265,6 +265,13 @@ impl Mount {
         }
     }
 
+    /// Makes the kernel write back the pages that programs have changed through mappings.
+    pub async fn take_from_mappings(&self) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.take_from_all_mappings().await;
+        }
+    }
+
     /// Returns true if this filesystem is the one visible at the mountpoint.
     pub(super) fn is_mounted(&self) -> io::Result<bool> {
         let entry = mountinfo::mounted_at(&self.mountpoint)?;
@@ -579,12 +586,11 @@ fn take_off(root: &File) -> io::Result<()> {
 /// Unmounts whichever filesystem is visible at `path`, without sending it a request.
 ///
 /// # Errors
-/// The error from umount(2). A mount that is in use gives EBUSY unless a flag is set. With `lazy`
-/// programs keep their open files, and with `force` they get errors.
+/// The error from umount(2). A mount that is in use gives EBUSY unless `lazy` is set. Programs
+/// then keep their open files, which fail if `force` is set.
 pub fn unmount(path: &Path, force: bool, lazy: bool) -> io::Result<()> {
     let flag = |wanted, flag| if wanted { flag } else { UnmountFlags::empty() };
-    // Alone, MNT_FORCE aborts the connection of a mount that is in use, and then gives EBUSY.
-    umount2(path, flag(force, UnmountFlags::FORCE) | flag(force || lazy, UnmountFlags::DETACH))
+    umount2(path, flag(force, UnmountFlags::FORCE) | flag(lazy, UnmountFlags::DETACH))
 }
 
 /// Returns the device number, `MAJOR:MINOR`, of the filesystem visible at `path`, without sending

@@ -11,6 +11,7 @@ use anyhow::Context;
 use futures::FutureExt;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use super::flush_status::FlushReporter;
 use super::lender::Lender;
@@ -28,6 +29,8 @@ use okapifs_text::print;
 
 /// How long programs with open files may delay the daemon's exit.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the kernel may then take to write back their mapped pages.
+const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between attempts to write the run file.
 const RUN_FILE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -207,14 +210,18 @@ async fn unmount(
     log::info!("asked to end: unmounting");
     // The kernel may send requests before the unmount completes, so no runtime thread may block on
     // it.
-    let unmounted = task::blocking(move || mounted.unmount()).await?;
+    let unmounting = Arc::clone(&mounted);
+    let unmounted = task::blocking(move || unmounting.unmount()).await?;
     if unmounted.context("it cannot be unmounted")? == fuse::Unmounted::WhenClosed {
         log::warn!("programs still have files open on it; they get an error from now on");
     }
-    match tokio::time::timeout(CLOSE_TIMEOUT, end).await {
-        Ok(ended) => ended?.context("the connection to the kernel broke"),
-        Err(_) => Ok(()),
+    if let Ok(ended) = timeout(CLOSE_TIMEOUT, end).await {
+        return ended?.context("the connection to the kernel broke");
     }
+    if timeout(WRITE_BACK_TIMEOUT, mounted.take_from_mappings()).await.is_err() {
+        log::error!("changes through mmap may be lost: stop programs before their mount");
+    }
+    Ok(())
 }
 
 /// Asks the mount for its root and its free space, as any program would. `umount` asks the same,

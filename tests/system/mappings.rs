@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Child, Command};
 
-use crate::common::cluster::text;
+use crate::common::cluster::{Cluster, OKAPIFS, success, text};
 use crate::common::files::Random;
 use crate::common::mounts::{finish, read_line, shell, spawn, two_mounts};
 use crate::common::runner::{skip, tests};
@@ -15,6 +15,8 @@ tests![
     two_dirty_copies_of_a_page_are_merged,
     two_changes_of_one_byte_park_one_page,
     a_full_volume_takes_mapped_pages_but_no_growth,
+    okapifs_sync_saves_mapped_pages,
+    a_mount_that_ends_saves_mapped_pages,
     lmdb_has_readers_on_two_mounts_or_a_writer_on_one,
 ];
 
@@ -87,6 +89,40 @@ fn a_full_volume_takes_mapped_pages_but_no_growth() {
     mapping.sync().expect("synced");
     assert!(fs::read(two.join("volume/file")).expect("read") == content);
     assert_eq!(errno(file.set_len(5 << 20)), libc::EDQUOT);
+}
+
+/// Starts a program that writes "new" into `file` through a mapping, and runs until its input ends.
+/// In this process, each child would inherit the mapping, and write its pages back.
+fn change_without_sync(mount: &Path) -> Child {
+    let work =
+        "import mmap; m = mmap.mmap(7, 3); m[:] = b\"new\"; print(1, flush=True); open(0).read()";
+    let mut program = spawn(mount, &format!("exec 7<> file {PYTHON} -c '{work}'"));
+    assert_eq!(read_line(&mut program).trim(), "1");
+    program
+}
+
+fn okapifs_sync_saves_mapped_pages() {
+    let (cluster, one, two) = two_mounts();
+    fs::write(one.join("file"), "old").expect("written");
+    assert_eq!(shell(&two, "cat file"), "old");
+    let program = change_without_sync(&one);
+    cluster.sync();
+    assert_eq!(shell(&two, "cat file"), "new");
+    finish(program);
+}
+
+fn a_mount_that_ends_saves_mapped_pages() {
+    let cluster = Cluster::new(3, 2, 1);
+    let force = || drop(success(Command::new(OKAPIFS).args(["umount", "-f"]).arg(cluster.mnt())));
+    let ends: [(&str, &dyn Fn()); 2] = [("down", &|| cluster.down()), ("umount -f", &force)];
+    for (name, end) in ends {
+        fs::write(cluster.mnt().join("file"), "old").expect("written");
+        let program = change_without_sync(&cluster.mnt());
+        end();
+        cluster.up();
+        assert_eq!(shell(&cluster.mnt(), "cat file"), "new", "after `{name}`");
+        finish(program);
+    }
 }
 
 fn lmdb_has_readers_on_two_mounts_or_a_writer_on_one() {

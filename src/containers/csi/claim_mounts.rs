@@ -199,9 +199,7 @@ impl Drop for Locked<'_> {
 
 /// Saves all changes on a mount. Fails if any were lost without a program being told.
 pub(super) fn sync(root: &Dir) -> Result<(), PathError> {
-    let file = root.file("", OFlags::DIRECTORY)?;
-    let pages = rustix::fs::syncfs(&file).map_err(root.error(""));
-    sync_and_report(&file).map_err(root.error("")).and(pages)
+    sync_and_report(&root.file("", OFlags::DIRECTORY)?).map_err(root.error(""))
 }
 
 /// Returns true for one of the driver's mounts, even where another mount of `/run` shows it again.
