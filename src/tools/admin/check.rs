@@ -138,7 +138,7 @@ impl Check {
     /// Makes the servers notice removed files. One that is unreachable does that when it returns.
     pub async fn disks(&mut self) -> anyhow::Result<()> {
         let bar = print::progress(NAME_PARTS.into(), "listing the servers' disks");
-        self.servers.compare_names(&self.admin, &bar).await?;
+        self.servers.compare_names(&self.admin, || bar.inc(1)).await?;
         bar.finish_and_clear();
         Ok(())
     }

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::join_all;
-use indicatif::ProgressBar;
 use tokio::time::Instant;
 
 use crate::admin::extents::server_text;
@@ -97,7 +96,7 @@ impl Servers {
         admin: &Admin,
         stripes: impl Iterator<Item = &'a StripeRecord>,
     ) -> anyhow::Result<HashMap<(ServerId, ShardId), Verdict>> {
-        self.compare_names(admin, &ProgressBar::hidden()).await?;
+        self.compare_names(admin, || ()).await?;
         let mut verdicts = self.collect(admin, shards_by_server(stripes)).await?;
         verdicts.retain(|(server, _), _| self.next_part(*server).is_none());
         Ok(verdicts)
@@ -121,7 +120,7 @@ impl Servers {
     pub(super) async fn compare_names(
         &mut self,
         admin: &Admin,
-        bar: &ProgressBar,
+        after_each_part: impl Fn(),
     ) -> anyhow::Result<()> {
         for part in 0..NAME_PARTS {
             let due = self.links.keys().copied().filter(|it| self.next_part(*it) == Some(part));
@@ -142,7 +141,7 @@ impl Servers {
                     }
                 }
             }
-            bar.inc(1);
+            after_each_part();
         }
         Ok(())
     }
