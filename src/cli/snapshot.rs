@@ -29,6 +29,7 @@ pub(super) enum Command {
     /// The snapshot also covers the volumes inside it, and includes all earlier writes from every
     /// machine. If an unreachable mount may have unsaved writes, the command names it, creates
     /// nothing, and exits with status 1. If writes are waiting for servers, the command waits too.
+    /// A change through mmap counts as a write once msync(2) or `okapifs sync` has saved it.
     Create(Create),
     /// Delete a snapshot, or all snapshots that contain a path.
     ///
