@@ -53,6 +53,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// longer than a leader election, but short enough for a machine that is powering off.
 const STALL_TIMEOUT: Duration = Duration::from_secs(14);
 
+const LOST_PAGES: &str = "changes that running programs had made through mmap may be lost: check \
+                          their files, and next time stop the programs first";
+
 impl Fs {
     /// Connects to a cluster, closes the sessions of this machine's dead processes, and opens a new
     /// session.
@@ -166,17 +169,32 @@ impl Fs {
     /// accept is saved on this machine. Returns a message for the user if some data did not reach
     /// the cluster.
     pub async fn shutdown(&self) -> Option<String> {
+        self.shutdown_after(async {}).await
+    }
+
+    /// Like [`Self::shutdown`], but begins with `write_back`, which takes the kernel's mapped pages.
+    pub async fn shutdown_after(&self, write_back: impl Future<Output = ()>) -> Option<String> {
         self.journal().set_duty(Duty::Closing);
-        let trouble = self.save_and_close().await;
+        let trouble = self.save_and_close(write_back).await;
         self.journal().set_duty(Duty::Closed);
         self.release_run_lock();
         trouble
     }
 
-    async fn save_and_close(&self) -> Option<String> {
+    async fn save_and_close(&self, write_back: impl Future<Output = ()>) -> Option<String> {
+        let mut lost_pages = Some(LOST_PAGES.to_owned());
+        let saving = async {
+            write_back.await;
+            lost_pages = None;
+            self.commit_all().await
+        };
         let synced = tokio::select! {
-            synced = self.commit_all() => synced,
-            () = self.is_stalled() => return self.park_unsaved().await,
+            synced = saving => synced,
+            () = self.is_stalled() => {
+                lost_pages.iter().for_each(|loss| log::error!("{loss}"));
+                let troubles = self.park_unsaved().await.into_iter().chain(lost_pages);
+                return troubles.reduce(|parked, loss| format!("{parked}. However, {loss}"));
+            }
         };
         // No data is lost if this times out, because the monitors end the session on their own.
         if tokio::time::timeout(CLOSE_TIMEOUT, self.give_back()).await.is_err() {

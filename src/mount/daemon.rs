@@ -153,7 +153,11 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     let is_handed_over = matches!(served, Ok(Ending::HandedOver(_)));
     task::block_on(&runtime, async {
         reporter.iter().for_each(FlushReporter::begins);
-        let trouble = if is_handed_over { None } else { fs.shutdown().await };
+        let trouble = match &served {
+            Ok(Ending::HandedOver(_)) => None,
+            Ok(Ending::Detached(mount)) => fs.shutdown_after(mount.take_from_mappings()).await,
+            Ok(Ending::Unmounted) | Err(_) => fs.shutdown().await,
+        };
         // The lent server says goodbye before `umount` returns, because the network may go down
         // then. After a failed flush the cluster would not hear it.
         if trouble.is_none() {
@@ -164,7 +168,7 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
         }
     });
     let served = served.and_then(|ending| match ending {
-        Ending::Unmounted => Ok(()),
+        Ending::Unmounted | Ending::Detached(_) => Ok(()),
         Ending::HandedOver(served) => served,
     });
     if let Some(kept) = kept.filter(|_| served.is_ok()) {

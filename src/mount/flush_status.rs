@@ -52,7 +52,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(18);
 /// How long a machine that is about to sleep waits for unsaved data. The suspend must finish before
 /// the caller gives up, so that no part of it runs after the machine wakes up.
 const SUSPEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an exiting daemon waits for its final replies to be sent.
+/// How long a daemon waits for an announced signal, or for its final replies to be sent.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The prefix of the socket names.
@@ -62,6 +62,8 @@ const PREFIX: &str = "okapifs-mount-";
 #[derive(Clone, Copy)]
 pub enum Occasion {
     Unmount = b'?' as isize,
+    /// The daemon is about to get SIGTERM, so the caller wants the result of its final flush.
+    Stop = b't' as isize,
     /// The machine is about to sleep.
     Suspend = b's' as isize,
     /// The machine has woken up.
@@ -134,6 +136,12 @@ async fn answer(
                 log::error!("sync(2) returns with changes unsaved: {error}");
             }
             return String::new();
+        }
+        if occasion == Occasion::Stop as u8 {
+            // If the signal went to another daemon, this one answers as it does to `umount`.
+            let mut stage = stage.clone();
+            let ending = stage.wait_for(|stage| !matches!(stage, Stage::Mounted));
+            drop(tokio::time::timeout(CLOSE_TIMEOUT, ending).await);
         }
         if occasion != Occasion::Suspend as u8 {
             return settle(&fs, stage).await;

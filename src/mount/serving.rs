@@ -11,7 +11,6 @@ use anyhow::Context;
 use futures::FutureExt;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
 
 use super::flush_status::FlushReporter;
 use super::lender::Lender;
@@ -29,8 +28,6 @@ use okapifs_text::print;
 
 /// How long programs with open files may delay the daemon's exit.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the kernel may then take to write back their mapped pages.
-const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between attempts to write the run file.
 const RUN_FILE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -47,6 +44,8 @@ pub(super) struct Serving<'a> {
 /// Why the daemon no longer serves the mount.
 pub(super) enum Ending {
     Unmounted,
+    /// The mount has left the directory tree, but programs still use it.
+    Detached(Arc<fuse::Mount>),
     /// Another process has its connection and its session. The result says whether the handover
     /// has worked.
     HandedOver(anyhow::Result<()>),
@@ -106,7 +105,8 @@ impl Serving<'_> {
                     asked?;
                     drop(giving_way);
                     self.fs.journal().set_duty(Duty::Closing);
-                    unmount(mounted, end).await?;
+                    reporter.iter().for_each(FlushReporter::begins);
+                    return unmount(mounted, end).await;
                 }
                 ready = &mut giving_way => {
                     reporter.iter().for_each(FlushReporter::begins);
@@ -206,7 +206,7 @@ fn pass_on(successor: u32, is_asked_to_end: bool) -> anyhow::Result<()> {
 async fn unmount(
     mounted: Arc<fuse::Mount>,
     end: oneshot::Receiver<std::io::Result<()>>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Ending> {
     log::info!("asked to end: unmounting");
     // The kernel may send requests before the unmount completes, so no runtime thread may block on
     // it.
@@ -215,13 +215,11 @@ async fn unmount(
     if unmounted.context("it cannot be unmounted")? == fuse::Unmounted::WhenClosed {
         log::warn!("programs still have files open on it; they get an error from now on");
     }
-    if let Ok(ended) = timeout(CLOSE_TIMEOUT, end).await {
-        return ended?.context("the connection to the kernel broke");
+    match tokio::time::timeout(CLOSE_TIMEOUT, end).await {
+        Ok(ended) => ended?.context("the connection to the kernel broke")?,
+        Err(_) => return Ok(Ending::Detached(mounted)),
     }
-    if timeout(WRITE_BACK_TIMEOUT, mounted.take_from_mappings()).await.is_err() {
-        log::error!("changes through mmap may be lost: stop programs before their mount");
-    }
-    Ok(())
+    Ok(Ending::Unmounted)
 }
 
 /// Asks the mount for its root and its free space, as any program would. `umount` asks the same,

@@ -140,7 +140,7 @@ fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()>
     let last_words =
         at.as_ref().map(|at| fuse::device_at(at).and_then(|device| FlushWaiter::find(&device)));
     let last_words = last_words.map(|waiting| {
-        std::thread::spawn(|| waiting.map(|process| process.until_safe(Occasion::Unmount)))
+        std::thread::spawn(|| waiting.map(|process| process.until_safe(Occasion::Stop)))
     });
     let is_starting_monitor = unit.role == Role::Monitor && process.address.is_empty();
     let timeout = if is_starting_monitor { STARTING_MONITOR_TIMEOUT } else { STOP_TIMEOUT };

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Child, Command};
 
-use crate::common::cluster::{Cluster, OKAPIFS, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
 use crate::common::files::Random;
 use crate::common::mounts::{finish, read_line, shell, spawn, two_mounts};
 use crate::common::runner::{skip, tests};
@@ -17,6 +17,7 @@ tests![
     a_full_volume_takes_mapped_pages_but_no_growth,
     okapifs_sync_saves_mapped_pages,
     a_mount_that_ends_saves_mapped_pages,
+    down_reports_mapped_pages_that_it_cannot_save: Waits,
     lmdb_has_readers_on_two_mounts_or_a_writer_on_one,
 ];
 
@@ -123,6 +124,17 @@ fn a_mount_that_ends_saves_mapped_pages() {
         assert_eq!(shell(&cluster.mnt(), "cat file"), "new", "after `{name}`");
         finish(program);
     }
+}
+
+/// The mount cannot take the page, because only the monitor can let it write to the file.
+fn down_reports_mapped_pages_that_it_cannot_save() {
+    let (cluster, one, two) = two_mounts();
+    fs::write(two.join("file"), "old").expect("written");
+    let program = change_without_sync(&one);
+    send(cluster.unit_pid("monitor-1"), libc::SIGKILL);
+    let said = text(&cluster.okapifs(&["down", &cluster.root().to_string_lossy()]));
+    assert!(said.contains("through mmap may be lost"), "{said}");
+    finish(program);
 }
 
 fn lmdb_has_readers_on_two_mounts_or_a_writer_on_one() {
