@@ -743,7 +743,7 @@ impl Filesystem for Adapter {
         };
         self.begin(Kind::Sync.on(self.ino(node)), by, reply, move |my, reply| async move {
             let question = reply.question();
-            my.take_from_all_mappings().await;
+            my.fs.take_mapped_pages().await;
             let synced = match ioctl {
                 SyncIoctl::KeepLosses => my.fs.sync_all().await,
                 SyncIoctl::ReportLosses => my.fs.sync_and_report(|| !question.is_abandoned()).await,

@@ -27,25 +27,12 @@ impl Shared {
         }
     }
 
-    /// Returns the files whose changed pages matter to anyone but their own programs.
-    fn mappable_files(&self) -> Vec<Ino> {
-        let mut files = self.open_files.lock().mappable_for_writing();
-        // No other mount can use a SQLite index while this one does, and a crash voids it.
-        files.retain(|ino| !self.fs.is_sqlite_index(*ino));
-        files
-    }
-
-    /// Writes back the changes in all mappings, which only the kernel has until then.
-    pub(super) async fn take_from_all_mappings(&self) {
-        for ino in self.mappable_files() {
-            self.take_from_mappings(self.nodes.node(ino), ino).await;
-        }
-    }
-
     /// Writes back the files that these processes or threads have mapped for writing. If one of
     /// them cannot be examined, that is every file that is open for reading and writing.
     pub(super) async fn take_from_processes(&self, pids: Vec<u32>) {
-        let files = self.mappable_files();
+        let mut files = self.open_files.lock().mappable_for_writing();
+        // No other mount can use a SQLite index while this one does.
+        files.retain(|ino| !self.fs.is_sqlite_index(*ino));
         if files.is_empty() || pids.is_empty() {
             return;
         }

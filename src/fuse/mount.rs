@@ -265,13 +265,6 @@ impl Mount {
         }
     }
 
-    /// Makes the kernel write back the pages that programs have changed through mappings.
-    pub async fn take_from_mappings(&self) {
-        if let Some(shared) = self.shared.upgrade() {
-            shared.take_from_all_mappings().await;
-        }
-    }
-
     /// Returns true if this filesystem is the one visible at the mountpoint.
     pub(super) fn is_mounted(&self) -> io::Result<bool> {
         let entry = mountinfo::mounted_at(&self.mountpoint)?;

@@ -155,7 +155,7 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
         reporter.iter().for_each(FlushReporter::begins);
         let trouble = match &served {
             Ok(Ending::HandedOver(_)) => None,
-            Ok(Ending::Detached(mount)) => fs.shutdown_after(mount.take_from_mappings()).await,
+            Ok(Ending::Detached) => fs.shutdown_after(fs.take_mapped_pages()).await,
             Ok(Ending::Unmounted) | Err(_) => fs.shutdown().await,
         };
         // The lent server says goodbye before `umount` returns, because the network may go down
@@ -168,7 +168,7 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
         }
     });
     let served = served.and_then(|ending| match ending {
-        Ending::Unmounted | Ending::Detached(_) => Ok(()),
+        Ending::Unmounted | Ending::Detached => Ok(()),
         Ending::HandedOver(served) => served,
     });
     if let Some(kept) = kept.filter(|_| served.is_ok()) {

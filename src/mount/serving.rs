@@ -45,7 +45,7 @@ pub(super) struct Serving<'a> {
 pub(super) enum Ending {
     Unmounted,
     /// The mount has left the directory tree, but programs still use it.
-    Detached(Arc<fuse::Mount>),
+    Detached,
     /// Another process has its connection and its session. The result says whether the handover
     /// has worked.
     HandedOver(anyhow::Result<()>),
@@ -210,14 +210,13 @@ async fn unmount(
     log::info!("asked to end: unmounting");
     // The kernel may send requests before the unmount completes, so no runtime thread may block on
     // it.
-    let unmounting = Arc::clone(&mounted);
-    let unmounted = task::blocking(move || unmounting.unmount()).await?;
+    let unmounted = task::blocking(move || mounted.unmount()).await?;
     if unmounted.context("it cannot be unmounted")? == fuse::Unmounted::WhenClosed {
         log::warn!("programs still have files open on it; they get an error from now on");
     }
     match tokio::time::timeout(CLOSE_TIMEOUT, end).await {
         Ok(ended) => ended?.context("the connection to the kernel broke")?,
-        Err(_) => return Ok(Ending::Detached(mounted)),
+        Err(_) => return Ok(Ending::Detached),
     }
     Ok(Ending::Unmounted)
 }

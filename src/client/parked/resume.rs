@@ -188,13 +188,19 @@ impl Fs {
         Ok(())
     }
 
+    /// Makes the kernel write back the pages that programs have changed through mappings.
+    pub async fn take_mapped_pages(&self) {
+        if let Some(kernel) = self.session.leases.kernel.get() {
+            // Process 0 cannot be examined, so it stands for all processes.
+            kernel.write_back(vec![0]).await;
+        }
+    }
+
     /// Serves sync(2): saves all changes, including those in mapped pages. If the cluster does not
     /// take them, this parks a copy instead, because sync(2) cannot wait for it.
     pub async fn save_or_park(&self) -> io::Result<()> {
         let saving = async {
-            if let Some(kernel) = self.session.leases.kernel.get() {
-                kernel.write_back(vec![0]).await;
-            }
+            self.take_mapped_pages().await;
             // Data that the cluster refuses is parked, and its programs are told.
             self.sync_all().await.ok();
         };
