@@ -11,9 +11,10 @@ use okapifs_tools::metrics::exporter;
 
 /// Unmount and stop all processes of a node or local cluster.
 ///
-/// Stops everything that runs from DIR, starting with the agent. No buffered data is lost. A
-/// cluster that is only seconds old first completes its metadata backup. While the machine shuts
-/// down, the command waits up to 90 s for other nodes that are shutting down to unmount.
+/// Stops everything that runs from DIR, starting with the agent. Each mount first saves its data,
+/// and the command says if the cluster has not taken some of it. A cluster that is only seconds old
+/// first completes its metadata backup. While the machine shuts down, the command waits up to 90 s
+/// for other nodes that are shutting down to unmount.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// The directory that was given to `okapifs up` or `okapifs agent` [default: the one from

@@ -138,7 +138,7 @@ async fn answer(
             return String::new();
         }
         if occasion == Occasion::Stop as u8 {
-            // If the signal went to another daemon, this one answers as it does to `umount`.
+            // If no signal follows, this daemon answers as it does to `umount`.
             let mut stage = stage.clone();
             let ending = stage.wait_for(|stage| !matches!(stage, Stage::Mounted));
             drop(tokio::time::timeout(CLOSE_TIMEOUT, ending).await);
@@ -200,6 +200,11 @@ impl FlushWaiter {
         Self::newest(|socket| socket.journal == journal)
     }
 
+    /// Connects to the daemon with this process ID, even if no path leads to its mount any more.
+    pub fn of_process(pid: u32) -> Option<Self> {
+        Self::all().ok()?.into_iter().find(|daemon| daemon.pid().is_ok_and(|its| its == pid))
+    }
+
     fn newest(is_wanted: impl Fn(&Socket) -> bool) -> io::Result<Self> {
         let mut wanted = sockets()?.into_iter().rev().filter(is_wanted);
         let newest = wanted.find_map(|socket| Self::connect(&socket.name).ok());
@@ -219,10 +224,14 @@ impl FlushWaiter {
         Ok(sockets()?.iter().filter_map(|socket| Self::connect(&socket.name).ok()).collect())
     }
 
+    fn pid(&self) -> io::Result<u32> {
+        Ok(socket_peercred(&self.0)?.pid.as_raw_nonzero().get().cast_unsigned())
+    }
+
     /// Sends the question, and returns the daemon's process ID and the stream of its reply.
     pub(super) fn ask(mut self, occasion: Occasion) -> io::Result<(u32, UnixStream)> {
         self.0.write_all(&[occasion as u8])?;
-        Ok((socket_peercred(&self.0)?.pid.as_raw_nonzero().get().cast_unsigned(), self.0))
+        Ok((self.pid()?, self.0))
     }
 
     /// Waits until all written data is durable.
@@ -250,10 +259,8 @@ impl FlushWaiter {
 
 /// Returns true if the device's newest daemon has died, and still has its socket open.
 pub(super) fn is_daemon_stuck(device: &str) -> bool {
-    let peer = FlushWaiter::find(device).ok().and_then(|daemon| socket_peercred(&daemon.0).ok());
-    peer.is_some_and(|it| {
-        Running::unready(it.pid.as_raw_nonzero().get().cast_unsigned()).is_zombie()
-    })
+    let pid = FlushWaiter::find(device).and_then(|daemon| daemon.pid());
+    pid.is_ok_and(|pid| Running::unready(pid).is_zombie())
 }
 
 /// Returns the number that a journal has in the names of its daemons' sockets.

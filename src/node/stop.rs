@@ -137,11 +137,8 @@ pub fn units(dir: &NodeDir, started: Vec<(Unit, Running)>) -> anyhow::Result<()>
 fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()> {
     let at = mountpoint(dir, unit, process);
     // A mount reports the result of its final flush only to callers that connected before it exits.
-    let last_words =
-        at.as_ref().map(|at| fuse::device_at(at).and_then(|device| FlushWaiter::find(&device)));
-    let last_words = last_words.map(|waiting| {
-        std::thread::spawn(|| waiting.map(|process| process.until_safe(Occasion::Stop)))
-    });
+    let daemon = at.as_ref().and_then(|_| FlushWaiter::of_process(process.pid));
+    let last_words = daemon.map(|daemon| std::thread::spawn(|| daemon.until_safe(Occasion::Stop)));
     let is_starting_monitor = unit.role == Role::Monitor && process.address.is_empty();
     let timeout = if is_starting_monitor { STARTING_MONITOR_TIMEOUT } else { STOP_TIMEOUT };
     let stopped = process
@@ -155,7 +152,7 @@ fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()>
             dir.log_file(&unit.name).display()
         ));
     }
-    if let Some(Ok(Ok(Err(trouble)))) = last_words.map(std::thread::JoinHandle::join) {
+    if let Some(Ok(Err(trouble))) = last_words.map(std::thread::JoinHandle::join) {
         print::note(format_args!("{} is unmounted, but {trouble:#}", unit.name));
     }
     if unit.role == Role::Mount

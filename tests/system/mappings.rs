@@ -18,6 +18,7 @@ tests![
     okapifs_sync_saves_mapped_pages,
     a_mount_that_ends_saves_mapped_pages,
     down_reports_mapped_pages_that_it_cannot_save: Waits,
+    down_reports_the_mapped_pages_of_a_detached_mount: Waits,
     lmdb_has_readers_on_two_mounts_or_a_writer_on_one,
 ];
 
@@ -126,12 +127,23 @@ fn a_mount_that_ends_saves_mapped_pages() {
     }
 }
 
-/// The mount cannot take the page, because only the monitor can let it write to the file.
 fn down_reports_mapped_pages_that_it_cannot_save() {
+    down_reports_a_lost_page(|_| {});
+}
+
+fn down_reports_the_mapped_pages_of_a_detached_mount() {
+    down_reports_a_lost_page(|mount| {
+        success(Command::new("umount").args(["--lazy", "--internal-only"]).arg(mount));
+    });
+}
+
+/// The mount cannot take the page, because only the monitor can let it write to the file.
+fn down_reports_a_lost_page(before_down: fn(&Path)) {
     let (cluster, one, two) = two_mounts();
     fs::write(two.join("file"), "old").expect("written");
     let program = change_without_sync(&one);
     send(cluster.unit_pid("monitor-1"), libc::SIGKILL);
+    before_down(&one);
     let said = text(&cluster.okapifs(&["down", &cluster.root().to_string_lossy()]));
     assert!(said.contains("through mmap may be lost"), "{said}");
     finish(program);
