@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use serde_json::{Value, json};
 
 use okapifs_config::node_dir::AGENT;
@@ -13,6 +13,7 @@ use okapifs_config::{
     ServerFile, Warnings, find,
 };
 use okapifs_mount::options::Options;
+use okapifs_node::invalid_files::valid_mounts;
 use okapifs_text::print;
 
 /// Show the effective configuration and the source of each value.
@@ -99,11 +100,9 @@ fn mounts(home: &Path) -> anyhow::Result<Vec<Vec<String>>> {
         return Ok(Vec::new());
     }
     let (mut rows, mut mountpoints) = (Vec::new(), BTreeSet::new());
-    for (mount, number) in MountsFile::load(home)?.mount.into_iter().zip(1..) {
+    for (mount, number) in valid_mounts(home)?.mount.into_iter().zip(1..) {
         let from = format!("[[mount]] {number}");
-        let options = Options::parse(std::slice::from_ref(&mount.options), false)
-            .with_context(|| format!("{}, {from}", path.display()))?;
-        let mut warnings = options.warnings();
+        let mut warnings = Options::parse(std::slice::from_ref(&mount.options), false)?.warnings();
         if mount.subdir.split('/').any(|name| matches!(name, "." | "..")) {
             warnings.push("`subdir` must be written without . and ..".to_owned());
         }

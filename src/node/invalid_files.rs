@@ -4,10 +4,13 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use anyhow::Context;
+
 use okapifs_config::node_dir::NodeDir;
 use okapifs_config::{
     AgentFile, ClientFile, ConfigFile, MonitorFile, MountsFile, ServerFile, member_disk,
 };
+use okapifs_mount::options::Options;
 
 /// Returns the path of each such file, with a sentence about its mistake.
 pub fn invalid_files(node: &NodeDir) -> Vec<(String, String)> {
@@ -15,13 +18,25 @@ pub fn invalid_files(node: &NodeDir) -> Vec<(String, String)> {
         invalid(&node.agent(), AgentFile::load_valid),
         invalid(&node.client(), ClientFile::load),
         invalid(node.root(), MountsFile::load)
-            .map(|(path, why)| (path, format!("{why}; until then, none of its entries starts"))),
+            .map(|(path, why)| (path, format!("{why}; until then, none of its entries starts")))
+            .or_else(|| invalid(node.root(), valid_mounts)),
     ];
     for name in [node.servers(), node.monitors()].into_iter().flatten().flatten() {
         let home = node.of(&name);
         found.extend([invalid(&home, ServerFile::load), invalid(&home, MonitorFile::load)]);
     }
     found.into_iter().flatten().collect()
+}
+
+/// Loads the `mounts.toml` in `dir`, and refuses options with which an entry could not be mounted.
+pub fn valid_mounts(dir: &Path) -> anyhow::Result<MountsFile> {
+    let file = MountsFile::load(dir)?;
+    for (mount, number) in file.mount.iter().zip(1..) {
+        Options::parse(std::slice::from_ref(&mount.options), false).with_context(|| {
+            format!("{}, [[mount]] {number}", dir.join(MountsFile::NAME).display())
+        })?;
+    }
+    Ok(file)
 }
 
 /// Returns the directory of each member whose key all users can read, with a sentence about it.

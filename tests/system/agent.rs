@@ -25,6 +25,7 @@ tests![
     an_agent_adopts_the_processes_of_its_predecessor,
     a_unit_that_keeps_failing_is_retried_slowly_and_reported: Waits,
     a_typo_in_one_config_file_does_not_stop_the_other_units,
+    up_names_a_mistyped_option_of_a_running_mount,
     one_agent_a_directory_and_nothing_after_down,
     in_the_foreground_it_ends_with_its_command,
 ];
@@ -226,6 +227,15 @@ fn a_typo_in_one_config_file_does_not_stop_the_other_units() {
     assert!(said.contains("mounts.toml, line ") && said.contains("none of its entries starts"));
     cluster.up();
     cluster.assert_clean();
+}
+
+fn up_names_a_mistyped_option_of_a_running_mount() {
+    let cluster = Cluster::supervised(3, 2, 1);
+    let mounts = format!("[[mount]]\nat = '{}'\noptions = 'noatmie'\n", cluster.mnt().display());
+    fs::write(cluster.root().join("mounts.toml"), mounts).expect("written");
+    let output = cluster.okapifs(&["up", &cluster.root().to_string_lossy(), "--detach"]);
+    let said = text(&output);
+    assert!(!output.status.success() && said.contains("noatmie"), "{said}");
 }
 
 fn one_agent_a_directory_and_nothing_after_down() {
