@@ -199,10 +199,11 @@ fn a_slowly_removed_tree_is_restored_completely() {
         (snapshots() >= before + rounds).then_some(())
     });
     let latest = shell(&mnt, "ls -d .snapshot/2* | tail -1");
+    // Nothing slow may come before this, because a pause of ten seconds ends a removal.
+    success(Command::new("rm").arg("-r").arg(mnt.join("tree")));
     assert!(
         files_below(&mnt.join(latest.trim()).join("tree")).len() < files_below(&original).len()
     );
-    success(Command::new("rm").arg("-r").arg(mnt.join("tree")));
     let used = used_bytes(&cluster);
     success(Command::new(OKAPIFS).arg("restore").arg(mnt.join("tree")));
     // Two names of one file that went one after the other come back as two files.
