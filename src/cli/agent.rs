@@ -42,7 +42,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         until_asked(serving, end).await?
     })?;
     match arguments.stop_all {
-        true => stop::units(&dir, dir.started()),
+        true => stop::units(&dir, dir.started())?.check(),
         false => Ok(()),
     }
 }

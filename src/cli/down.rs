@@ -12,9 +12,9 @@ use okapifs_tools::metrics::exporter;
 /// Unmount and stop all processes of a node or local cluster.
 ///
 /// Stops everything that runs from DIR, starting with the agent. Each mount first saves its data,
-/// and the command says if the cluster has not taken some of it. A cluster that is only seconds old
-/// first completes its metadata backup. While the machine shuts down, the command waits up to 90 s
-/// for other nodes that are shutting down to unmount.
+/// or parks it on this machine. The command exits with status 1 if a mount can do neither. A cluster
+/// that is only seconds old first completes its metadata backup. While the machine shuts down, the
+/// command waits up to 90 s for other nodes that are shutting down to unmount.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// The directory that was given to `okapifs up` or `okapifs agent` [default: the one from
@@ -33,7 +33,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         print::note(format_args!("stopping the node, although {error:#}"));
     }
     let is_by_systemd = stop::supervision(&dir)?;
-    admin::block_on(stop::units_after_backup(&dir))?;
+    let losses = admin::block_on(stop::units_after_backup(&dir))?;
     exporter::remove_left(&dir);
     match running {
         0 => print::line(format_args!("nothing runs in {}", dir.root().display())),
@@ -44,5 +44,5 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
             "everything starts again with `systemctl start okapifs-agent`, or at the next boot",
         );
     }
-    Ok(())
+    losses.check()
 }

@@ -13,11 +13,11 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use okapifs_fuse as fuse;
-use okapifs_mount::flush_status::{FlushWaiter, Occasion};
+use okapifs_mount::flush_status::{FlushWaiter, Occasion, is_loss};
 use okapifs_runtime::system::mount_sync::sync_mount;
 use okapifs_text::print;
 
@@ -27,7 +27,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Unmount and wait until all written data is stored in the cluster.
 ///
 /// If the cluster stays unreachable for a while, the unsaved data is kept on this machine and the
-/// command reports that.
+/// command reports that. It exits with status 1 if the data cannot be kept either.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// A mountpoint.
@@ -59,9 +59,16 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let process = FlushWaiter::find(&device)
         .inspect_err(|error| log::info!("the process of {at} does not answer: {error}"))
         .ok();
-    // A daemon that was killed reports nothing, and `force` makes the kernel drop mapped pages.
-    if (process.is_none() || *force) && fuse::is_seen(mountpoint)? {
+    // A daemon that was killed reports nothing.
+    if process.is_none() && fuse::is_seen(mountpoint)? {
         sync(mountpoint)?;
+    }
+    // `force` makes the kernel drop mapped pages, so the daemon must take them first.
+    if *force
+        && let Ok(daemon) = FlushWaiter::find(&device)
+        && let Err(error) = daemon.until_safe(Occasion::Sync)
+    {
+        print::note(format_args!("umount: the latest writes to {at} may not be safe: {error:#}"));
     }
     // Alone, MNT_FORCE aborts the connection of a mount that is in use, and then gives EBUSY.
     match fuse::unmount(mountpoint, *force, *lazy || *force) {
@@ -73,6 +80,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         unmounted => unmounted.with_context(|| format!("{at} cannot be unmounted"))?,
     }
     if let Some(Err(error)) = process.map(|process| process.until_safe(Occasion::Unmount)) {
+        ensure!(!is_loss(&error), "{at} is unmounted, but {error:#}");
         print::note(format_args!("umount: {at} is unmounted, but {error:#}"));
     }
     Ok(())

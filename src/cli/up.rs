@@ -222,7 +222,7 @@ impl Supervision {
         print::note("stopping …");
         end.send_replace(true);
         agent.await??;
-        stop::units_after_backup(dir).await
+        stop::units_after_backup(dir).await?.check()
     }
 
     /// Stops the processes that this command started. Those that ran before keep running.
@@ -242,7 +242,7 @@ impl Supervision {
         // A mount that is being replaced has another name, and its successor has another ID.
         started
             .retain(|(unit, now)| !before.iter().any(|(was, it)| was == unit || it.pid == now.pid));
-        stop::units(dir, started)
+        stop::units(dir, started).map(drop)
     }
 }
 

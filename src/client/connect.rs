@@ -53,8 +53,24 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// longer than a leader election, but short enough for a machine that is powering off.
 const STALL_TIMEOUT: Duration = Duration::from_secs(14);
 
-const LOST_PAGES: &str = "changes that running programs had made through mmap may be lost: check \
-                          their files, and next time stop the programs first";
+/// Tells the user that some changes of a mount are not in the cluster.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Trouble {
+    /// This machine still has them.
+    #[error("{0}")]
+    Kept(String),
+    #[error("{0}")]
+    Lost(String),
+}
+
+impl Trouble {
+    /// Describes a flush that has failed. The data that the cluster has refused is parked.
+    pub fn refused(errno: Errno) -> Self {
+        Self::Kept(format!(
+            "some written data could not be saved ({errno}); the mount's log names the files"
+        ))
+    }
+}
 
 impl Fs {
     /// Connects to a cluster, closes the sessions of this machine's dead processes, and opens a new
@@ -166,34 +182,28 @@ impl Fs {
     }
 
     /// Flushes all data, releases all grants and ends the session. Data that the cluster does not
-    /// accept is saved on this machine. Returns a message for the user if some data did not reach
-    /// the cluster.
-    pub async fn shutdown(&self) -> Option<String> {
-        self.shutdown_after(async {}).await
-    }
-
-    /// Like [`Self::shutdown`], but begins with `write_back`, which takes the kernel's mapped pages.
-    pub async fn shutdown_after(&self, write_back: impl Future<Output = ()>) -> Option<String> {
+    /// accept is saved on this machine.
+    pub async fn shutdown(&self) -> Option<Trouble> {
         self.journal().set_duty(Duty::Closing);
-        let trouble = self.save_and_close(write_back).await;
+        let trouble = self.save_and_close().await;
         self.journal().set_duty(Duty::Closed);
         self.release_run_lock();
         trouble
     }
 
-    async fn save_and_close(&self, write_back: impl Future<Output = ()>) -> Option<String> {
-        let mut lost_pages = Some(LOST_PAGES.to_owned());
+    async fn save_and_close(&self) -> Option<Trouble> {
         let saving = async {
-            write_back.await;
-            lost_pages = None;
+            self.take_mapped_pages().await;
             self.commit_all().await
         };
         let synced = tokio::select! {
             synced = saving => synced,
             () = self.is_stalled() => {
-                lost_pages.iter().for_each(|loss| log::error!("{loss}"));
-                let troubles = self.park_unsaved().await.into_iter().chain(lost_pages);
-                return troubles.reduce(|parked, loss| format!("{parked}. However, {loss}"));
+                let lost = self.take_last_pages().await;
+                return match (self.park_unsaved().await, lost) {
+                    (Some(parked), Some(lost)) => Some(Trouble::Lost(format!("{parked}; {lost}"))),
+                    (parked, lost) => parked.or(lost.map(|lost| Trouble::Lost(lost.to_owned()))),
+                };
             }
         };
         // No data is lost if this times out, because the monitors end the session on their own.
@@ -205,23 +215,25 @@ impl Fs {
         self.delete_copy().await;
         let errno = synced.err()?;
         log::error!("not everything that was written could be saved: {errno}");
-        Some(format!(
-            "some written data could not be saved ({errno}); the mount's log names the files"
-        ))
+        Some(Trouble::refused(errno))
     }
 
-    /// Parks the changes that the cluster does not accept. Returns a message for the user.
-    async fn park_unsaved(&self) -> Option<String> {
+    /// Parks the changes that the cluster does not accept.
+    async fn park_unsaved(&self) -> Option<Trouble> {
         self.session.mute();
         let dir = self.flusher.spool.dir().display();
+        let why = "the cluster cannot be reached, so the latest writes are not in it";
+        let parked = |next| Trouble::Kept(format!("{why}: they are parked in {dir}{next}"));
         let trouble = if self.journal().is_complete() {
             match self.park_for_good().await {
                 Ok(None) => return None,
                 Ok(Some(entry)) if entry.awaits_replay() => {
-                    format!("they are parked in {dir}, and the next mount here saves them")
+                    parked(", and the next mount here saves them")
                 }
-                Ok(Some(_)) => format!("they are parked in {dir}: see `okapifs parked list`"),
-                Err(error) => format!("they are lost, because they cannot be parked: {error}"),
+                Ok(Some(_)) => parked(": see `okapifs parked list`"),
+                Err(error) => Trouble::Lost(format!(
+                    "{why}: they are lost, because they cannot be parked: {error}"
+                )),
             }
         } else {
             for unsaved in self.session.deferred.lock().stop() {
@@ -231,10 +243,8 @@ impl Fs {
                 park(self.journal(), &self.config.run_dir);
             }
             self.grants.keep_all(self.files.all()).await;
-            format!("they are parked in {dir}: see `okapifs parked list`")
+            parked(": see `okapifs parked list`")
         };
-        let trouble =
-            format!("the cluster cannot be reached, so the latest writes are not in it: {trouble}");
         log::error!("{trouble}");
         Some(trouble)
     }

@@ -53,6 +53,9 @@ pub trait Kernel: Send + Sync {
         std::future::ready(()).boxed()
     }
 
+    /// Fails all calls that are waiting, except write-backs, because the mount is about to end.
+    fn interrupt_calls(&self) {}
+
     /// Reports that programs may have lost locks.
     fn note_loss(&self) {}
 

@@ -73,6 +73,7 @@ pub use crate::memory::MemoryBudget;
 pub use crate::metadata_cache::{FillToken, Invalidation, MetadataCache};
 pub use config::{Config, ConnectError, Remember};
 pub use config::{Snapdir, View};
+pub use connect::Trouble;
 pub use deferred_ops::delegations::DeferredOps;
 pub use fs::Fs;
 pub use leases::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};

@@ -114,6 +114,12 @@ impl Kernel for Caches {
         }
     }
 
+    fn interrupt_calls(&self) {
+        if let Some(mine) = self.mine.upgrade() {
+            mine.watch.requests().iter().for_each(|request| request.abandon());
+        }
+    }
+
     fn note_loss(&self) {
         if let Some(mine) = self.mine.upgrade() {
             // A program's write-back may come only when its mapping has gone.
@@ -365,7 +371,7 @@ fn forget_names(mine: &Shared, stale: &[Stale], begun: Instant) {
     }
 }
 
-fn is_mounted(mine: &Shared) -> bool {
+pub(super) fn is_mounted(mine: &Shared) -> bool {
     matches!(mine.notifier.inval_attributes(INodeNo::ROOT), Ok(true))
 }
 

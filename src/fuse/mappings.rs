@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use fuser::INodeNo;
 
+use super::forget::is_mounted;
 use super::mount_state::Shared;
 use okapifs_protocol::types::Ino;
 use okapifs_runtime::system::proc;
@@ -20,7 +21,9 @@ impl Shared {
         // The kernel writes dirty pages back before it drops them.
         let notifier = Arc::clone(&self.notifier);
         let taken = task::blocking(move || notifier.inval_inode(node, 0, 0)).await;
-        if let Err(error) = taken.map_err(io::Error::other).and_then(|taken| taken) {
+        if let Err(error) = taken.map_err(io::Error::other).flatten()
+            && is_mounted(self)
+        {
             log::warn!(
                 "changes to memory mappings of inode {ino} may become visible late: {error}"
             );

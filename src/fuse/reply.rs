@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!              ┌── answered by its operation
-//!   Question ──┼── abandoned: EINTR, because its program is dying; the result is discarded
+//!   Question ──┼── abandoned: EINTR, because its program or the mount ends; the result is discarded
 //!              └── dropped unanswered (a panic): EIO
 //! ```
 //!
@@ -142,7 +142,7 @@ impl<R: Answer> Waiting for Question<R> {
             answer.take()
         };
         if let Some(answer) = answer {
-            log::debug!("request {} is abandoned: thread {} dies", self.unique, self.thread);
+            log::debug!("request {} of thread {} is abandoned", self.unique, self.thread);
             answer.refuse(Errno::Interrupted);
         }
     }

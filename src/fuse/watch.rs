@@ -51,7 +51,7 @@ pub(super) trait Waiting: Send + Sync {
     /// Wakes an operation that ends when its program gets a signal.
     fn interrupt(&self);
 
-    /// Replies with EINTR to a dying program, unless the request has already been answered.
+    /// Replies with EINTR because the program or the mount is ending, unless there was a reply.
     fn abandon(&self);
 }
 

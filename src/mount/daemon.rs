@@ -20,6 +20,7 @@ use super::serving::{Ending, Serving};
 use super::successor::Predecessor;
 use okapifs_agent as agent;
 use okapifs_agent::daemon::serving_runtime;
+use okapifs_client::Trouble;
 use okapifs_config::node_dir::mount_unit;
 use okapifs_fuse as fuse;
 use okapifs_runtime::task;
@@ -153,22 +154,19 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     let is_handed_over = matches!(served, Ok(Ending::HandedOver(_)));
     task::block_on(&runtime, async {
         reporter.iter().for_each(FlushReporter::begins);
-        let trouble = match &served {
-            Ok(Ending::HandedOver(_)) => None,
-            Ok(Ending::Detached) => fs.shutdown_after(fs.take_mapped_pages()).await,
-            Ok(Ending::Unmounted) | Err(_) => fs.shutdown().await,
-        };
+        let trouble = if is_handed_over { None } else { fs.shutdown().await };
         // The lent server says goodbye before `umount` returns, because the network may go down
         // then. After a failed flush the cluster would not hear it.
         if trouble.is_none() {
             lender.release().await;
         }
         if let Some(reporter) = reporter {
-            reporter.ends(trouble.or_else(|| is_handed_over.then(|| UPGRADED.to_owned()))).await;
+            let upgraded = is_handed_over.then(|| Trouble::Kept(UPGRADED.to_owned()));
+            reporter.ends(trouble.or(upgraded)).await;
         }
     });
     let served = served.and_then(|ending| match ending {
-        Ending::Unmounted | Ending::Detached => Ok(()),
+        Ending::Unmounted => Ok(()),
         Ending::HandedOver(served) => served,
     });
     if let Some(kept) = kept.filter(|_| served.is_ok()) {

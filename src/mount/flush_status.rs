@@ -16,7 +16,8 @@
 //!   umount                               the mount's daemon
 //!   connects, unmounts, asks ─────────►  flushes its data to the cluster
 //!                    ◄── one dot per second while the flush makes progress
-//!                    ◄── one line that describes any unsaved data, empty if there is none
+//!                    ◄── one line that describes any unsaved data, empty if there is none,
+//!                        and beginning with `!` if that data is lost
 //! ```
 //!
 //! A mount can keep running after it was unmounted, because it is visible in another mount
@@ -36,12 +37,13 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use rustix::net::sockopt::socket_peercred;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
 use super::lender::Lender;
 use okapifs_agent::processes::Running;
-use okapifs_client::Fs;
+use okapifs_client::{Fs, Trouble};
 use okapifs_runtime::system::run_socket::Responder;
 
 /// How often the daemon reports progress.
@@ -49,6 +51,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// A daemon that is silent for this long is making no progress. This is longer than an exiting
 /// mount keeps retrying.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(18);
+/// How long a process may take to exit cleanly. A mount first saves or parks all its data.
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a machine that is about to sleep waits for unsaved data. The suspend must finish before
 /// the caller gives up, so that no part of it runs after the machine wakes up.
 const SUSPEND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,7 +72,7 @@ pub enum Occasion {
     Suspend = b's' as isize,
     /// The machine has woken up.
     Resume = b'r' as isize,
-    /// A program has called sync(2).
+    /// A program has called sync(2), or `umount -f` is about to abort the connection.
     Sync = b'y' as isize,
 }
 
@@ -79,8 +83,8 @@ enum Stage {
     Mounted,
     /// The mount is flushing all data to the cluster.
     Ending,
-    /// The flush has ended. The text describes any unsaved data.
-    Ended(String),
+    /// The flush has ended.
+    Ended(Option<Trouble>),
 }
 
 /// The daemon's side of the protocol.
@@ -109,8 +113,8 @@ impl FlushReporter {
     }
 
     /// Tells all waiting commands about any unsaved data, just before the process exits.
-    pub(crate) async fn ends(self, trouble: Option<String>) {
-        self.stage.send_replace(Stage::Ended(trouble.unwrap_or_default()));
+    pub(crate) async fn ends(self, trouble: Option<Trouble>) {
+        self.stage.send_replace(Stage::Ended(trouble));
         drop(self.listening);
         if tokio::time::timeout(CLOSE_TIMEOUT, self.stage.closed()).await.is_err() {
             log::warn!("the umount command is not listening");
@@ -129,13 +133,12 @@ async fn answer(
     let settled = async {
         if occasion == Occasion::Resume as u8 {
             lender.keep();
-            return String::new();
+            return None;
         }
         if occasion == Occasion::Sync as u8 {
-            if let Err(error) = fs.save_or_park().await {
-                log::error!("sync(2) returns with changes unsaved: {error}");
-            }
-            return String::new();
+            let error = fs.save_or_park().await.err()?;
+            log::error!("a sync returns with changes unsaved: {error}");
+            return Some(Trouble::Kept(error.to_string()));
         }
         if occasion == Occasion::Stop as u8 {
             // If no signal follows, this daemon answers as it does to `umount`.
@@ -148,15 +151,19 @@ async fn answer(
         }
         let settled = tokio::time::timeout(SUSPEND_TIMEOUT, settle(&fs, stage)).await;
         tokio::join!(fs.suspend(), lender.release());
-        settled.unwrap_or_else(|_| {
-            "some written data stays in memory until the machine wakes up".to_owned()
-        })
+        let asleep = "some written data stays in memory until the machine wakes up";
+        settled.unwrap_or_else(|_| Some(Trouble::Kept(asleep.to_owned())))
     };
     tokio::pin!(settled);
     let mut left = fs.unsaved();
     loop {
         if let Ok(trouble) = tokio::time::timeout(PROGRESS_INTERVAL, &mut settled).await {
-            return asker.write_all(format!("{trouble}\n").as_bytes()).await;
+            let line = match trouble {
+                None => "\n".to_owned(),
+                Some(Trouble::Kept(text)) => format!("{text}\n"),
+                Some(Trouble::Lost(text)) => format!("!{text}\n"),
+            };
+            return asker.write_all(line.as_bytes()).await;
         }
         if std::mem::replace(&mut left, fs.unsaved()) != left {
             asker.write_all(b".").await?;
@@ -165,13 +172,11 @@ async fn answer(
 }
 
 /// Waits until all earlier writes are durable. Returns a description of any unsaved data.
-async fn settle(fs: &Fs, stage: watch::Receiver<Stage>) -> String {
+async fn settle(fs: &Fs, stage: watch::Receiver<Stage>) -> Option<Trouble> {
     let synced = async {
         let synced = fs.commit_all().await;
         if matches!(*stage.borrow(), Stage::Mounted) {
-            return synced.err().map_or_else(String::new, |errno| {
-                format!("some written data could not be saved ({errno}); the mount's log names the files")
-            });
+            return synced.err().map(Trouble::refused);
         }
         // The mount is shutting down, and the result of its final flush is more accurate.
         std::future::pending().await
@@ -181,7 +186,7 @@ async fn settle(fs: &Fs, stage: watch::Receiver<Stage>) -> String {
         trouble = synced => trouble,
         stage = ended.wait_for(|stage| matches!(stage, Stage::Ended(_))) => match stage.as_deref() {
             Ok(Stage::Ended(trouble)) => trouble.clone(),
-            _ => "the mount's process has ended; see its log".to_owned(),
+            _ => Some(Trouble::Kept("the mount's process has ended; see its log".to_owned())),
         },
     }
 }
@@ -212,8 +217,16 @@ impl FlushWaiter {
     }
 
     fn connect(name: &str) -> io::Result<Self> {
-        let stream = UnixStream::connect_addr(&address(name)?)?;
+        // A blocking connect would wait for ever at another user's socket whose backlog is full.
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let stream =
+            UnixStream::from(socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?);
+        connect(
+            &stream,
+            &SocketAddrUnix::new_abstract_name(format!("{PREFIX}{name}").as_bytes())?,
+        )?;
         must_be_ours(socket_peercred(&stream)?.uid.as_raw())?;
+        stream.set_nonblocking(false)?;
         stream.set_read_timeout(Some(PROGRESS_TIMEOUT))?;
         Ok(Self(stream))
     }
@@ -234,15 +247,22 @@ impl FlushWaiter {
         Ok((self.pid()?, self.0))
     }
 
-    /// Waits until all written data is durable.
+    /// Waits until all written data is durable. Use [`is_loss`] to examine an error.
     pub fn until_safe(self, occasion: Occasion) -> anyhow::Result<()> {
         let unheard = "the mount's process exited unexpectedly: the latest writes may be lost";
         let (_, reply) = self.ask(occasion).context(unheard)?;
+        if matches!(occasion, Occasion::Stop) {
+            // The caller waits this long anyway, and parking reports no progress.
+            reply.set_read_timeout(Some(STOP_TIMEOUT))?;
+        }
         let mut said = Vec::new();
         for byte in BufReader::new(reply).bytes() {
             match byte {
                 Ok(b'\n') if said.is_empty() => return Ok(()),
-                Ok(b'\n') => bail!("{}", String::from_utf8_lossy(&said)),
+                Ok(b'\n') => match said.strip_prefix(b"!") {
+                    Some(loss) => bail!(Trouble::Lost(String::from_utf8_lossy(loss).into_owned())),
+                    None => bail!("{}", String::from_utf8_lossy(&said)),
+                },
                 Ok(b'.') if said.is_empty() => {}
                 Ok(byte) => said.push(byte),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -255,6 +275,11 @@ impl FlushWaiter {
         }
         bail!(unheard)
     }
+}
+
+/// Returns true if an error of [`FlushWaiter::until_safe`] means that data is lost, and not parked.
+pub fn is_loss(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(Trouble::Lost(_)))
 }
 
 /// Returns true if the device's newest daemon has died, and still has its socket open.
@@ -336,5 +361,14 @@ mod tests {
         let third = bind(device, 0).expect("the second daemon is still flushing");
         assert!(is_found(device, &third));
         assert!(FlushWaiter::find(&format!("{device}0")).is_err(), "another device");
+    }
+
+    #[test]
+    fn a_socket_that_accepts_nobody_does_not_block_the_search() {
+        let device = &format!("full:{}", std::process::id());
+        let (daemon, full) = (bind(device, 0).unwrap(), bind(device, 0).unwrap());
+        rustix::net::listen(&full, 0).unwrap();
+        let _waiting = FlushWaiter::find(device).expect("the backlog holds one");
+        assert!(is_found(device, &daemon));
     }
 }

@@ -44,8 +44,6 @@ pub(super) struct Serving<'a> {
 /// Why the daemon no longer serves the mount.
 pub(super) enum Ending {
     Unmounted,
-    /// The mount has left the directory tree, but programs still use it.
-    Detached,
     /// Another process has its connection and its session. The result says whether the handover
     /// has worked.
     HandedOver(anyhow::Result<()>),
@@ -106,7 +104,7 @@ impl Serving<'_> {
                     drop(giving_way);
                     self.fs.journal().set_duty(Duty::Closing);
                     reporter.iter().for_each(FlushReporter::begins);
-                    return unmount(mounted, end).await;
+                    unmount(mounted, end).await?;
                 }
                 ready = &mut giving_way => {
                     reporter.iter().for_each(FlushReporter::begins);
@@ -206,7 +204,7 @@ fn pass_on(successor: u32, is_asked_to_end: bool) -> anyhow::Result<()> {
 async fn unmount(
     mounted: Arc<fuse::Mount>,
     end: oneshot::Receiver<std::io::Result<()>>,
-) -> anyhow::Result<Ending> {
+) -> anyhow::Result<()> {
     log::info!("asked to end: unmounting");
     // The kernel may send requests before the unmount completes, so no runtime thread may block on
     // it.
@@ -215,10 +213,9 @@ async fn unmount(
         log::warn!("programs still have files open on it; they get an error from now on");
     }
     match tokio::time::timeout(CLOSE_TIMEOUT, end).await {
-        Ok(ended) => ended?.context("the connection to the kernel broke")?,
-        Err(_) => return Ok(Ending::Detached),
+        Ok(ended) => ended?.context("the connection to the kernel broke"),
+        Err(_) => Ok(()),
     }
-    Ok(Ending::Unmounted)
 }
 
 /// Asks the mount for its root and its free space, as any program would. `umount` asks the same,

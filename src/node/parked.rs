@@ -207,7 +207,7 @@ impl Row {
         let text = |path: &[u8]| String::from_utf8_lossy(path).escape_debug().to_string();
         let path = |ino: Ino| paths.get(&ino).map_or_else(|| format!("inode {ino}"), |it| text(it));
         let file = match &self.place {
-            _ if self.ino == CHANGES => "(a list of changes to names and attributes)".to_owned(),
+            _ if self.ino == CHANGES => "(a list of changes)".to_owned(),
             Some(place) => {
                 format!("{}/{}", path(place.dir).trim_end_matches('/'), text(&place.path))
             }

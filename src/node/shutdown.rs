@@ -41,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub fn unmount_and_wait(dir: &NodeDir) -> anyhow::Result<()> {
     let mut mounts = dir.started();
     mounts.retain(|(unit, _)| unit.role == Role::Mount);
-    let unmounted = stop::units(dir, mounts);
+    let unmounted = stop::units(dir, mounts).map(drop);
     let runtime = serving_runtime()?;
     let waited = task::block_on(&runtime, wait_for_peers(dir));
     // Dropping the runtime would wait for name lookups, and the DNS server may be off already.

@@ -11,7 +11,7 @@ use okapifs_agent::processes::{Running, Stopped, find, is_restarting};
 use okapifs_agent::stages::{self, Role, Unit};
 use okapifs_config::node_dir::{AGENT, NodeDir, mount_unit};
 use okapifs_fuse as fuse;
-use okapifs_mount::flush_status::{FlushWaiter, Occasion};
+use okapifs_mount::flush_status::{FlushWaiter, Occasion, STOP_TIMEOUT, is_loss};
 use okapifs_protocol::types::ServerState;
 use okapifs_protocol::wire::admin::ServerStatus;
 use okapifs_runtime::system::files::remove_if_exists;
@@ -19,8 +19,6 @@ use okapifs_server::backup;
 use okapifs_text::print;
 use okapifs_tools::admin::Admin;
 
-/// How long a process may take to exit cleanly. A mount first flushes all its buffered data.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A monitor handles no signal while it opens its store, and can safely be killed.
 const STARTING_MONITOR_TIMEOUT: Duration = Duration::from_secs(5);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,6 +29,22 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// In a cluster with at most this many failure domains, each of them keeps a backup.
 const BACKUP_DOMAINS: usize = 3;
+
+/// The names of the mounts that have lost data as they ended. Each loss has been printed.
+#[derive(Default)]
+pub struct Losses(Vec<String>);
+
+impl Losses {
+    /// Fails if there are any.
+    pub fn check(self) -> anyhow::Result<()> {
+        ensure!(
+            self.0.is_empty(),
+            "everything is stopped, but data of {} may be lost: check the files that were written last",
+            self.0.join(" and ")
+        );
+        Ok(())
+    }
+}
 
 /// Stops all processes of a node in order. Returns true if systemd was running the agent.
 pub(crate) fn node(dir: &NodeDir) -> anyhow::Result<bool> {
@@ -51,16 +65,17 @@ pub fn supervision(dir: &NodeDir) -> anyhow::Result<bool> {
 
 /// Stops all processes of a node whose agent has stopped. A new cluster first makes its metadata
 /// backup, because it could not be recovered without one.
-pub async fn units_after_backup(dir: &NodeDir) -> anyhow::Result<()> {
+pub async fn units_after_backup(dir: &NodeDir) -> anyhow::Result<Losses> {
     let is_member = |(unit, _): &(Unit, Running)| matches!(unit.role, Role::Monitor | Role::Server);
     let (members, clients) = dir.started().into_iter().partition(is_member);
-    units(dir, clients)?;
+    let losses = units(dir, clients)?;
     if let Err(error) = wait_for_backup(dir).await {
         print::note(format_args!(
             "no running server on this machine has a metadata backup: {error:#}"
         ));
     }
-    units(dir, members)
+    units(dir, members)?;
+    Ok(losses)
 }
 
 async fn wait_for_backup(dir: &NodeDir) -> anyhow::Result<()> {
@@ -117,24 +132,26 @@ pub fn agent(dir: &NodeDir) -> anyhow::Result<()> {
 
 /// Stops processes in stages: mounts, then servers, then monitors. The processes of one stage stop
 /// in parallel.
-pub fn units(dir: &NodeDir, started: Vec<(Unit, Running)>) -> anyhow::Result<()> {
+pub fn units(dir: &NodeDir, started: Vec<(Unit, Running)>) -> anyhow::Result<Losses> {
+    let mut losses = Losses::default();
     let units: Vec<Unit> = started.iter().map(|(unit, _)| unit.clone()).collect();
     for stage in stages::to_stop(&units) {
         let in_stage = started.iter().filter(|(unit, _)| stage.contains(unit));
-        std::thread::scope(|scope| {
+        let stopped = std::thread::scope(|scope| {
             let stopping: Vec<_> = in_stage
                 .map(|(unit, process)| scope.spawn(|| stop_one(dir, unit, process)))
                 .collect();
             stopping
                 .into_iter()
                 .map(|thread| thread.join().expect("stopping does not panic"))
-                .collect::<anyhow::Result<Vec<()>>>()
+                .collect::<anyhow::Result<Vec<Losses>>>()
         })?;
+        losses.0.extend(stopped.into_iter().flat_map(|one| one.0));
     }
-    Ok(())
+    Ok(losses)
 }
 
-fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()> {
+fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<Losses> {
     let at = mountpoint(dir, unit, process);
     // A mount reports the result of its final flush only to callers that connected before it exits.
     let daemon = at.as_ref().and_then(|_| FlushWaiter::of_process(process.pid));
@@ -152,8 +169,10 @@ fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()>
             dir.log_file(&unit.name).display()
         ));
     }
+    let mut losses = Losses::default();
     if let Some(Ok(Err(trouble))) = last_words.map(std::thread::JoinHandle::join) {
         print::note(format_args!("{} is unmounted, but {trouble:#}", unit.name));
+        losses.0.extend(is_loss(&trouble).then(|| unit.name.clone()));
     }
     if unit.role == Role::Mount
         && let Some(next) = restarted(dir, unit)
@@ -163,7 +182,8 @@ fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()>
     if let Some(at) = at {
         fuse::clear_dead(&at)?;
     }
-    Ok(remove_if_exists(&dir.run_file(&unit.name))?)
+    remove_if_exists(&dir.run_file(&unit.name))?;
+    Ok(losses)
 }
 
 /// Returns the process that a mount's keeper has started, because the last one did not end cleanly.

@@ -10,23 +10,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared, join_all};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
 use super::claims::{Mounted, WRITE, mkdir};
 use super::cluster::{Cluster, Host};
-use super::programs::resolve;
-use okapifs_client::fs::{Caller, OpenMode, Place};
+use super::programs::{READ_WRITE, resolve};
+use okapifs_client::fs::{Caller, Handle, OpenMode, Place};
 use okapifs_client::parked::{self, entry::Entry};
-use okapifs_client::{Config, Fs, MemoryBudget, View};
+use okapifs_client::{Config, Fs, Kernel, MemoryBudget, Stale, View};
 use okapifs_config::find;
 use okapifs_protocol::crypto::volume::parking::ParkingKey;
-use okapifs_protocol::types::{Errno, Ino};
+use okapifs_protocol::types::limits::BLOCK;
+use okapifs_protocol::types::{Attr, Errno, Ino};
 use okapifs_runtime::random::Random;
 use okapifs_runtime::sim::process::Process;
 use okapifs_runtime::sim::world;
+use okapifs_runtime::task;
 
 const HOME: &str = "shutdowns";
 const EDITED: &str = "edited";
@@ -141,12 +144,27 @@ impl<'a> Shutdowns<'a> {
         let accepted = Arc::<Mutex<Vec<Accepted>>>::default();
         let (noted, ending, run_dir) = (Arc::clone(&accepted), draw(3), self.cluster.dir.run());
         let parking = mounted.call(async move |fs| {
-            if let Err(errno) = work(&fs, dir, &noted).await {
+            let mut mapped = None;
+            let working = async {
+                let top = mkdir(&fs, 0, fs.root(), &dir).await?;
+                // A daemon that is killed cannot take the kernel's pages.
+                if ending != 2 && draw(2) == 0 {
+                    mapped = Some(map(&fs, &dir).await?);
+                }
+                work(&fs, (top, dir), &noted).await
+            };
+            if let Err(errno) = working.await {
                 log::info!("a mount that will park its journal got {errno}");
             }
             // The longer this takes, the more is in flight or saved.
             sleep(Duration::from_millis(draw(1 + draw(2000)))).await;
             fs.session.mute();
+            if let Some((handle, file)) = mapped {
+                let (client, page) = (Arc::clone(&fs), file.content.clone().into());
+                let sent = task::spawn(async move { client.write_back(handle, 0, page).await });
+                fs.kernel_is(Arc::new(DirtyKernel(sent.map(drop).boxed().shared())));
+                noted.lock().push(file);
+            }
             match ending {
                 0 => drop(fs.shutdown().await),
                 // sync(2), and then a power cut.
@@ -260,9 +278,48 @@ impl<'a> Shutdowns<'a> {
     }
 }
 
+/// Maps a saved file, often without its grant. Returns it as the program will have changed it.
+async fn map(fs: &Arc<Fs>, dir: &str) -> Result<(Handle, Accepted), Errno> {
+    let path = vec![dir.to_owned(), "mapped".to_owned()];
+    let ino = write(fs, &path, 0o644, b"OLD").await?;
+    fs.sync_all().await?;
+    if draw(4) > 0 {
+        fs.suspend().await;
+    }
+    let handle = fs.open(ino, READ_WRITE).await?;
+    fs.read_pages(handle, 0, BLOCK).await?;
+    Ok((handle, Accepted { path, ino, mode: 0o644, content: b"NEW".to_vec() }))
+}
+
+/// A kernel that is writing back one page.
+struct DirtyKernel(Shared<BoxFuture<'static, ()>>);
+
+impl Kernel for DirtyKernel {
+    fn write_back(&self, _: Vec<u32>) -> BoxFuture<'static, ()> {
+        self.0.clone().boxed()
+    }
+
+    fn forget(&self, _: Vec<Stale>) -> BoxFuture<'static, ()> {
+        async {}.boxed()
+    }
+
+    fn hear_out(&self) -> BoxFuture<'static, ()> {
+        async {}.boxed()
+    }
+
+    fn forget_entirely(&self, _: Vec<Ino>) -> BoxFuture<'static, ()> {
+        async {}.boxed()
+    }
+
+    fn may_lose(&self, _: Vec<Attr>) {}
+}
+
 /// Edits a saved file, and unpacks a small tree beside it.
-async fn work(fs: &Arc<Fs>, dir: String, accepted: &Mutex<Vec<Accepted>>) -> Result<(), Errno> {
-    let top = mkdir(fs, 0, fs.root(), &dir).await?;
+async fn work(
+    fs: &Arc<Fs>,
+    (top, dir): (Ino, String),
+    accepted: &Mutex<Vec<Accepted>>,
+) -> Result<(), Errno> {
     let edited = vec![dir.clone(), EDITED.to_owned()];
     write(fs, &edited, 0o644, b"old").await.and(fs.sync_all().await)?;
     mkdir(fs, 0, top, "tree").await?;

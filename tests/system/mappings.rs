@@ -17,8 +17,10 @@ tests![
     a_full_volume_takes_mapped_pages_but_no_growth,
     okapifs_sync_saves_mapped_pages,
     a_mount_that_ends_saves_mapped_pages,
-    down_reports_mapped_pages_that_it_cannot_save: Waits,
-    down_reports_the_mapped_pages_of_a_detached_mount: Waits,
+    down_parks_mapped_pages_in_an_outage: Waits,
+    a_forced_unmount_parks_mapped_pages_in_an_outage: Waits,
+    down_parks_the_pages_of_a_program_that_waits_for_another_page: Waits,
+    down_fails_if_a_detached_mount_cannot_park_its_pages: Waits,
     lmdb_has_readers_on_two_mounts_or_a_writer_on_one,
 ];
 
@@ -95,7 +97,7 @@ fn a_full_volume_takes_mapped_pages_but_no_growth() {
 
 /// Starts a program that writes "new" into `file` through a mapping, and runs until its input ends.
 /// In this process, each child would inherit the mapping, and write its pages back.
-fn change_without_sync(mount: &Path) -> Child {
+pub(crate) fn change_without_sync(mount: &Path) -> Child {
     let work =
         "import mmap; m = mmap.mmap(7, 3); m[:] = b\"new\"; print(1, flush=True); open(0).read()";
     let mut program = spawn(mount, &format!("exec 7<> file {PYTHON} -c '{work}'"));
@@ -127,25 +129,57 @@ fn a_mount_that_ends_saves_mapped_pages() {
     }
 }
 
-fn down_reports_mapped_pages_that_it_cannot_save() {
-    down_reports_a_lost_page(|_| {});
-}
-
-fn down_reports_the_mapped_pages_of_a_detached_mount() {
-    down_reports_a_lost_page(|mount| {
-        success(Command::new("umount").args(["--lazy", "--internal-only"]).arg(mount));
-    });
-}
-
-/// The mount cannot take the page, because only the monitor can let it write to the file.
-fn down_reports_a_lost_page(before_down: fn(&Path)) {
+/// The first mount needs the monitor to write to the file, because the second one wrote it last.
+fn changed_in_an_outage() -> (Cluster, Child) {
     let (cluster, one, two) = two_mounts();
-    fs::write(two.join("file"), "old").expect("written");
+    shell(&two, "printf old > file; sync file");
     let program = change_without_sync(&one);
     send(cluster.unit_pid("monitor-1"), libc::SIGKILL);
-    before_down(&one);
-    let said = text(&cluster.okapifs(&["down", &cluster.root().to_string_lossy()]));
-    assert!(said.contains("through mmap may be lost"), "{said}");
+    (cluster, program)
+}
+
+fn down_parks_mapped_pages_in_an_outage() {
+    let (cluster, program) = changed_in_an_outage();
+    cluster.down();
+    cluster.up();
+    assert_eq!(shell(&cluster.mount(1), "cat file"), "new");
+    finish(program);
+}
+
+fn a_forced_unmount_parks_mapped_pages_in_an_outage() {
+    let (cluster, program) = changed_in_an_outage();
+    success(Command::new(OKAPIFS).args(["umount", "-f"]).arg(cluster.mnt()));
+    cluster.down();
+    cluster.up();
+    assert_eq!(shell(&cluster.mount(1), "cat file"), "new");
+    finish(program);
+}
+
+/// The program's read locks the first page, which the kernel visits before the changed ones.
+fn down_parks_the_pages_of_a_program_that_waits_for_another_page() {
+    let (cluster, one, two) = two_mounts();
+    shell(&two, "head -c 20M /dev/urandom > file; sync file");
+    let work = "import mmap; m = mmap.mmap(7, 0); m.madvise(mmap.MADV_RANDOM); \
+                m[19 << 20:] = bytes(1 << 20); print(1, flush=True); input(); m[0]";
+    let mut program = spawn(&one, &format!("exec 7<> file {PYTHON} -c '{work}'"));
+    assert_eq!(read_line(&mut program).trim(), "1");
+    for unit in ["server-1", "server-2", "server-3", "monitor-1"] {
+        send(cluster.unit_pid(unit), libc::SIGKILL);
+    }
+    writeln!(program.stdin.as_mut().expect("piped")).expect("written");
+    cluster.down();
+    assert!(!program.wait().expect("it ends").success(), "it has read the first page");
+    cluster.up();
+    shell(&two, "cmp -n 1M -i 19M file /dev/zero");
+}
+
+fn down_fails_if_a_detached_mount_cannot_park_its_pages() {
+    let (cluster, program) = changed_in_an_outage();
+    fs::write(cluster.root().join("run/parked"), "no directory").expect("written");
+    success(Command::new("umount").args(["--lazy", "--internal-only"]).arg(cluster.mnt()));
+    let down = cluster.okapifs(&["down", &cluster.root().to_string_lossy()]);
+    assert!(text(&down).contains("they are lost"), "{}", text(&down));
+    assert_eq!((down.status.code(), cluster.pids()), (Some(1), Vec::new()));
     finish(program);
 }
 

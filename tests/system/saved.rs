@@ -20,12 +20,14 @@ use crate::common::daemons::Mount;
 use crate::common::mounts::{finish, read_line, shell, spawn};
 use crate::common::runner::tests;
 use crate::common::wait_for;
+use crate::mappings::change_without_sync;
 
 tests![
     the_next_mount_saves_a_parked_tree: Waits,
     status_leads_to_a_parked_conflict_that_is_stored_encrypted: Waits,
     synced_files_survive_a_power_cut: Quick,
     sync_parks_a_copy_until_the_cluster_is_back: Waits,
+    sync_parks_mapped_pages: Waits,
     sync_returns_while_the_daemon_is_stopped: Waits,
     a_daemon_restarts_while_sync_waits_for_it: Waits,
     the_sentinel_is_replaced_and_ends_with_its_mount: Waits,
@@ -162,6 +164,18 @@ fn sync_parks_a_copy_until_the_cluster_is_back() {
     mount.kill_both();
     come_back();
     assert_eq!(shell(&cluster.mount_root_with("nonempty"), "cat first second"), "first\nsecond\n");
+}
+
+fn sync_parks_mapped_pages() {
+    let (mut cluster, mount) = start();
+    shell(&cluster.mnt(), "printf old > file; sync file");
+    let program = change_without_sync(&mount.at);
+    let come_back = go_offline(&cluster, || {});
+    sync_sentinel(&mount);
+    mount.kill_both();
+    come_back();
+    assert_eq!(shell(&cluster.mount_root_with("nonempty"), "cat file"), "new");
+    finish(program);
 }
 
 fn sync_returns_while_the_daemon_is_stopped() {

@@ -6,8 +6,54 @@ use std::sync::Arc;
 use super::Files;
 use crate::file::File;
 use crate::leases::{Leases, Stale};
+use okapifs_runtime::sometimes;
+
+/// Whether the mount is about to park its journal, and needs the kernel's pages in it.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Parking {
+    #[default]
+    No,
+    /// It parks a copy for sync(2), and goes on.
+    Copy,
+    /// It ends, so its patches may exceed the memory budget.
+    Final,
+}
+
+/// Ends [`Parking::Copy`] when it is dropped.
+pub(crate) struct Copying<'a>(&'a Files);
+
+impl Drop for Copying<'_> {
+    fn drop(&mut self) {
+        self.0.set_parking(Parking::No);
+    }
+}
 
 impl Files {
+    pub(crate) fn begin_parking_copy(&self) -> Copying<'_> {
+        self.set_parking(Parking::Copy);
+        Copying(self)
+    }
+
+    /// [`Parking::Final`] never ends.
+    pub(crate) fn set_parking(&self, new: Parking) {
+        self.parking.send_modify(|it| *it = if *it == Parking::Final { *it } else { new });
+    }
+
+    pub(crate) async fn when_parking(&self, at_least: Parking) {
+        drop(self.parking.subscribe().wait_for(|parking| *parking >= at_least).await);
+    }
+
+    /// Runs a step of a write-back. Returns `None` instead of waiting while the mount is parking.
+    pub(crate) async fn unless_parking<T>(&self, step: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            done = step => return Some(done),
+            () = self.when_parking(Parking::Copy) => {}
+        }
+        sometimes!("a page is taken without the cluster");
+        None
+    }
+
     /// Waits until the files that have patches now have none.
     pub(crate) async fn when_merged(&self) {
         for file in self.patched() {

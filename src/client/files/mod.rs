@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
+pub(crate) use self::mapped::Parking;
 use super::file::change::FileRow;
 use super::file::grant::Grant;
 use super::file::pages::Pages;
@@ -117,6 +118,7 @@ pub struct Files {
     /// The files whose patches a task is merging.
     pub(crate) merging: Mutex<BTreeMap<Ino, Arc<File>>>,
     pub(crate) mapped_conflicts: AtomicU64,
+    parking: watch::Sender<Parking>,
 }
 
 /// A guard for the removal of a name. While it lives, any new use of the file pins it.
@@ -152,6 +154,7 @@ impl Files {
             unlinking: Mutex::default(),
             merging: Mutex::default(),
             mapped_conflicts: AtomicU64::new(0),
+            parking: watch::Sender::default(),
         };
         (Arc::new(files), pins)
     }

@@ -8,7 +8,8 @@
 //!
 //! [`pages`](crate::file::pages) explains *exact* and *base*. The kernel gets its reply once the
 //! page is buffered or parked. But an invalidation waits for that reply, and the grant may wait for
-//! the invalidation, so during one the reply is sent as soon as the patch exists.
+//! the invalidation, so during one the reply is sent as soon as the patch exists. The same holds
+//! while the mount is [`Parking`].
 //!
 //! One task for each file merges its patches. Every call that uses the file's content waits for
 //! that task, and so do unlocking and unmounting.
@@ -29,6 +30,7 @@ use crate::content::{BLOCK64, block_start};
 use crate::file::pages::{BLOCK, Pages, Route, blocks};
 use crate::file::patch::{Base, Patch};
 use crate::file::{File, FileState};
+use crate::files::Parking;
 use crate::losses::Effect;
 use crate::session::change_error::ChangeError;
 use okapifs_protocol::types::{Errno, SessionId};
@@ -52,7 +54,16 @@ impl Fs {
         }
         let (_writing, recalls) = (self.locks.begin_write(file.ino), file.state().lease.recalls());
         let range = offset..offset + data.len() as u64;
-        let bases = match self.store_whole(&file, handle, recalls, (offset, &data)).await {
+        let storing = async {
+            // A page that the guard has not admitted must never be merged.
+            self.files
+                .unless_parking(self.admit_lmdb_writer(file.ino))
+                .await
+                .ok_or(Errno::Io)??;
+            let stored = self.store_whole(&file, handle, recalls, (offset, &data));
+            self.files.unless_parking(stored).await.ok_or(ChangeError::TryAgain)?
+        };
+        let bases = match storing.await {
             Ok(()) => return,
             Err(ChangeError::TryAgain) => self.bases(&file, range).await,
             Err(ChangeError::Failed(errno)) => vec![Base::Refused(errno); blocks(&range).count()],
@@ -65,6 +76,7 @@ impl Fs {
             biased;
             () = file.when_merged() => {}
             () = self.when_invalidating(&file, recalls), if has_room => {}
+            () = self.files.when_parking(if has_room { Parking::Copy } else { Parking::Final }) => {}
         }
     }
 
@@ -89,7 +101,6 @@ impl Fs {
         recalls: u64,
         (offset, data): (u64, &[u8]),
     ) -> Result<(), ChangeError> {
-        self.admit_lmdb_writer(file.ino).await?;
         self.check_handle(handle)?;
         // Without a lease, the file could change during the wait, and the base would be gone.
         let is_leased = self.session.cached_attr(file.ino).is_some();
@@ -154,13 +165,16 @@ impl Fs {
             !bases.contains(&Base::Unknown)
         };
         let whole = range.start..range.end.next_multiple_of(BLOCK64);
-        let latest = match self.reader.read_remembered(file, whole.clone()).await {
-            None => self.reader.read(file, whole.clone(), None).await.ok(),
-            remembered => remembered,
+        let latest = async {
+            match self.reader.read_remembered(file, whole.clone()).await {
+                None => self.reader.read(file, whole.clone(), None).await.ok(),
+                remembered => remembered,
+            }
         };
-        if !search(latest) {
+        if !search(self.files.unless_parking(latest).await.flatten()) {
             for version in change_pages(file, |pages| pages.history.versions_of(&whole)) {
-                if search(self.reader.read_old(version).await) {
+                if search(self.files.unless_parking(self.reader.read_old(version)).await.flatten())
+                {
                     break;
                 }
             }

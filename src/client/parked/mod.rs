@@ -17,6 +17,7 @@
 //! Each mount reports the entries in its spool, so that `okapifs status` warns of them.
 
 pub mod entry;
+mod mapped;
 mod places;
 mod reading;
 mod resume;

@@ -188,14 +188,6 @@ impl Fs {
         Ok(())
     }
 
-    /// Makes the kernel write back the pages that programs have changed through mappings.
-    pub async fn take_mapped_pages(&self) {
-        if let Some(kernel) = self.session.leases.kernel.get() {
-            // Process 0 cannot be examined, so it stands for all processes.
-            kernel.write_back(vec![0]).await;
-        }
-    }
-
     /// Serves sync(2): saves all changes, including those in mapped pages. If the cluster does not
     /// take them, this parks a copy instead, because sync(2) cannot wait for it.
     pub async fn save_or_park(&self) -> io::Result<()> {
@@ -215,7 +207,8 @@ impl Fs {
             () = cut_off => {}
             () = self.is_stalled() => {}
         }
-        self.park_copy().await
+        let taken = self.take_pages_for_copy().await;
+        self.park_copy().await.and(taken)
     }
 
     /// Parks the journal of a mount that ends. Returns `None` if nothing is unsaved.

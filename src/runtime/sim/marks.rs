@@ -129,6 +129,7 @@ pub const MARKS: &[&str] = &[
     "a scan reads heads",
     "a listing waits for its turn",
     "the janitor rewrites data",
+    "a page is taken without the cluster",
 ];
 
 #[derive(Default)]

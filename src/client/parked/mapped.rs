@@ -1,0 +1,61 @@
+//! Takes the kernel's changed pages into the journal, so that they are parked with it.
+//!
+//! A write-back usually waits for the grant, for room in the buffer, and for the page's old content.
+//! While the mount is parking, it waits for none of them, and becomes a patch. If that patch lacks
+//! the old content, it is merged only into a file that nobody else has changed.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::entry::ParkedFile;
+use crate::Fs;
+use crate::files::Parking;
+
+/// How long the kernel may take to send its pages for a copy, and when the mount ends.
+const COPY_TIMEOUT: Duration = Duration::from_secs(3);
+const FINAL_TIMEOUT: Duration = Duration::from_secs(10);
+const INTERRUPT_INTERVAL: Duration = Duration::from_millis(20);
+
+const LOST_PAGES: &str = "changes that running programs had made through mmap may be lost: check \
+                          their files, and next time stop the programs first";
+
+impl Fs {
+    /// Makes the kernel write back the pages that programs have changed through mappings.
+    pub async fn take_mapped_pages(&self) {
+        if let Some(kernel) = self.session.leases.kernel.get() {
+            // Process 0 cannot be examined, so it stands for all processes.
+            kernel.write_back(vec![0]).await;
+        }
+    }
+
+    pub(super) async fn take_pages_for_copy(&self) -> io::Result<()> {
+        let _copying = self.files.begin_parking_copy();
+        let taken = timeout(COPY_TIMEOUT, self.take_mapped_pages()).await;
+        taken.map_err(|_| io::Error::other("the kernel may still have pages of mapped files"))
+    }
+
+    /// Returns a message if some pages may be lost. That message is parked too, so that `status`
+    /// warns of the loss even if nobody has watched the machine shut down.
+    pub(crate) async fn take_last_pages(&self) -> Option<&'static str> {
+        self.files.set_parking(Parking::Final);
+        let kernel = self.session.leases.kernel.get()?;
+        // The kernel goes through the pages in order, and waits for those that a call has locked.
+        let unlocking = async {
+            loop {
+                kernel.interrupt_calls();
+                sleep(INTERRUPT_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = self.take_mapped_pages() => return None,
+            _ = timeout(FINAL_TIMEOUT, unlocking) => log::error!("{LOST_PAGES}"),
+        }
+        let record = ParkedFile::of_changes(&[LOST_PAGES.to_owned()], LOST_PAGES);
+        if let Err(error) = self.flusher.spool.write_file(record, None).await {
+            log::error!("the record of that loss cannot be parked: {error}");
+        }
+        Some(LOST_PAGES)
+    }
+}
