@@ -13,7 +13,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use okapifs_fuse as fuse;
@@ -27,7 +27,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Unmount and wait until all written data is stored in the cluster.
 ///
 /// If the cluster stays unreachable for a while, the unsaved data is kept on this machine and the
-/// command reports that. It exits with status 1 if the data cannot be kept either.
+/// command reports that. It fails if the data cannot be kept either.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// A mountpoint.
@@ -63,13 +63,8 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if process.is_none() && fuse::is_seen(mountpoint)? {
         sync(mountpoint)?;
     }
-    // `force` makes the kernel drop mapped pages, so the daemon must take them first.
-    if *force
-        && let Ok(daemon) = FlushWaiter::find(&device)
-        && let Err(error) = daemon.until_safe(Occasion::Sync)
-    {
-        print::note(format_args!("umount: the latest writes to {at} may not be safe: {error:#}"));
-    }
+    let to_abort = force.then(|| FlushWaiter::find(&device).ok()).flatten();
+    let prepared = to_abort.map(|process| process.until_safe(Occasion::Abort));
     // Alone, MNT_FORCE aborts the connection of a mount that is in use, and then gives EBUSY.
     match fuse::unmount(mountpoint, *force, *lazy || *force) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => bail!("{at} is not mounted"),
@@ -79,11 +74,16 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         ),
         unmounted => unmounted.with_context(|| format!("{at} cannot be unmounted"))?,
     }
-    if let Some(Err(error)) = process.map(|process| process.until_safe(Occasion::Unmount)) {
-        ensure!(!is_loss(&error), "{at} is unmounted, but {error:#}");
+    let flushed = process.map(|process| process.until_safe(Occasion::Unmount));
+    let (losses, others): (Vec<_>, _) =
+        [flushed, prepared].into_iter().filter_map(|it| it?.err()).partition(is_loss);
+    for error in others {
         print::note(format_args!("umount: {at} is unmounted, but {error:#}"));
     }
-    Ok(())
+    match losses.first() {
+        Some(loss) => bail!("{at} is unmounted, but {loss:#}"),
+        None => Ok(()),
+    }
 }
 
 /// Flushes the mount's buffered writes to the cluster, and warns if that fails or times out.

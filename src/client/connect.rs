@@ -202,7 +202,7 @@ impl Fs {
                 let lost = self.take_last_pages().await;
                 return match (self.park_unsaved().await, lost) {
                     (Some(parked), Some(lost)) => Some(Trouble::Lost(format!("{parked}; {lost}"))),
-                    (parked, lost) => parked.or(lost.map(|lost| Trouble::Lost(lost.to_owned()))),
+                    (parked, lost) => parked.or(lost),
                 };
             }
         };

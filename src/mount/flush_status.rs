@@ -51,8 +51,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// A daemon that is silent for this long is making no progress. This is longer than an exiting
 /// mount keeps retrying.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(18);
-/// How long a process may take to exit cleanly. A mount first saves or parks all its data.
-pub const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a machine that is about to sleep waits for unsaved data. The suspend must finish before
 /// the caller gives up, so that no part of it runs after the machine wakes up.
 const SUSPEND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,11 +66,13 @@ pub enum Occasion {
     Unmount = b'?' as isize,
     /// The daemon is about to get SIGTERM, so the caller wants the result of its final flush.
     Stop = b't' as isize,
+    /// `umount -f` is about to abort the connection to the kernel.
+    Abort = b'a' as isize,
     /// The machine is about to sleep.
     Suspend = b's' as isize,
     /// The machine has woken up.
     Resume = b'r' as isize,
-    /// A program has called sync(2), or `umount -f` is about to abort the connection.
+    /// A program has called sync(2).
     Sync = b'y' as isize,
 }
 
@@ -136,9 +136,13 @@ async fn answer(
             return None;
         }
         if occasion == Occasion::Sync as u8 {
-            let error = fs.save_or_park().await.err()?;
-            log::error!("a sync returns with changes unsaved: {error}");
-            return Some(Trouble::Kept(error.to_string()));
+            if let Err(error) = fs.save_or_park().await {
+                log::error!("sync(2) returns with changes unsaved: {error}");
+            }
+            return None;
+        }
+        if occasion == Occasion::Abort as u8 {
+            return fs.prepare_for_abort().await;
         }
         if occasion == Occasion::Stop as u8 {
             // If no signal follows, this daemon answers as it does to `umount`.
@@ -155,6 +159,8 @@ async fn answer(
         settled.unwrap_or_else(|_| Some(Trouble::Kept(asleep.to_owned())))
     };
     tokio::pin!(settled);
+    // These waits have their own limits, and the caller must not miss the report of a loss.
+    let is_limited = occasion == Occasion::Stop as u8 || occasion == Occasion::Abort as u8;
     let mut left = fs.unsaved();
     loop {
         if let Ok(trouble) = tokio::time::timeout(PROGRESS_INTERVAL, &mut settled).await {
@@ -165,7 +171,7 @@ async fn answer(
             };
             return asker.write_all(line.as_bytes()).await;
         }
-        if std::mem::replace(&mut left, fs.unsaved()) != left {
+        if std::mem::replace(&mut left, fs.unsaved()) != left || is_limited {
             asker.write_all(b".").await?;
         }
     }
@@ -251,10 +257,6 @@ impl FlushWaiter {
     pub fn until_safe(self, occasion: Occasion) -> anyhow::Result<()> {
         let unheard = "the mount's process exited unexpectedly: the latest writes may be lost";
         let (_, reply) = self.ask(occasion).context(unheard)?;
-        if matches!(occasion, Occasion::Stop) {
-            // The caller waits this long anyway, and parking reports no progress.
-            reply.set_read_timeout(Some(STOP_TIMEOUT))?;
-        }
         let mut said = Vec::new();
         for byte in BufReader::new(reply).bytes() {
             match byte {

@@ -11,7 +11,7 @@ use okapifs_agent::processes::{Running, Stopped, find, is_restarting};
 use okapifs_agent::stages::{self, Role, Unit};
 use okapifs_config::node_dir::{AGENT, NodeDir, mount_unit};
 use okapifs_fuse as fuse;
-use okapifs_mount::flush_status::{FlushWaiter, Occasion, STOP_TIMEOUT, is_loss};
+use okapifs_mount::flush_status::{FlushWaiter, Occasion, is_loss};
 use okapifs_protocol::types::ServerState;
 use okapifs_protocol::wire::admin::ServerStatus;
 use okapifs_runtime::system::files::remove_if_exists;
@@ -19,6 +19,8 @@ use okapifs_server::backup;
 use okapifs_text::print;
 use okapifs_tools::admin::Admin;
 
+/// How long a process may take to exit cleanly. A mount first flushes all its buffered data.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A monitor handles no signal while it opens its store, and can safely be killed.
 const STARTING_MONITOR_TIMEOUT: Duration = Duration::from_secs(5);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// In a cluster with at most this many failure domains, each of them keeps a backup.
 const BACKUP_DOMAINS: usize = 3;
 
-/// The names of the mounts that have lost data as they ended. Each loss has been printed.
+/// The mountpoints that have lost data as they ended. Each loss has been printed.
 #[derive(Default)]
 pub struct Losses(Vec<String>);
 
@@ -170,9 +172,11 @@ fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<Los
         ));
     }
     let mut losses = Losses::default();
-    if let Some(Ok(Err(trouble))) = last_words.map(std::thread::JoinHandle::join) {
-        print::note(format_args!("{} is unmounted, but {trouble:#}", unit.name));
-        losses.0.extend(is_loss(&trouble).then(|| unit.name.clone()));
+    if let Some(Ok(Err(trouble))) = last_words.map(std::thread::JoinHandle::join)
+        && let Some(at) = at.as_ref().map(|at| at.display())
+    {
+        print::note(format_args!("{at} is unmounted, but {trouble:#}"));
+        losses.0.extend(is_loss(&trouble).then(|| at.to_string()));
     }
     if unit.role == Role::Mount
         && let Some(next) = restarted(dir, unit)

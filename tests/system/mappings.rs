@@ -18,8 +18,8 @@ tests![
     okapifs_sync_saves_mapped_pages,
     a_mount_that_ends_saves_mapped_pages,
     down_parks_mapped_pages_in_an_outage: Waits,
-    a_forced_unmount_parks_mapped_pages_in_an_outage: Waits,
-    down_parks_the_pages_of_a_program_that_waits_for_another_page: Waits,
+    down_parks_the_pages_of_a_waiting_program: Waits,
+    a_forced_unmount_parks_the_pages_of_a_waiting_program: Waits,
     down_fails_if_a_detached_mount_cannot_park_its_pages: Waits,
     lmdb_has_readers_on_two_mounts_or_a_writer_on_one,
 ];
@@ -146,17 +146,18 @@ fn down_parks_mapped_pages_in_an_outage() {
     finish(program);
 }
 
-fn a_forced_unmount_parks_mapped_pages_in_an_outage() {
-    let (cluster, program) = changed_in_an_outage();
-    success(Command::new(OKAPIFS).args(["umount", "-f"]).arg(cluster.mnt()));
-    cluster.down();
-    cluster.up();
-    assert_eq!(shell(&cluster.mount(1), "cat file"), "new");
-    finish(program);
+fn down_parks_the_pages_of_a_waiting_program() {
+    pages_of_a_waiting_program_are_parked(|_| {});
+}
+
+fn a_forced_unmount_parks_the_pages_of_a_waiting_program() {
+    pages_of_a_waiting_program_are_parked(|mount| {
+        success(Command::new(OKAPIFS).args(["umount", "-f"]).arg(mount));
+    });
 }
 
 /// The program's read locks the first page, which the kernel visits before the changed ones.
-fn down_parks_the_pages_of_a_program_that_waits_for_another_page() {
+fn pages_of_a_waiting_program_are_parked(before_down: fn(&Path)) {
     let (cluster, one, two) = two_mounts();
     shell(&two, "head -c 20M /dev/urandom > file; sync file");
     let work = "import mmap; m = mmap.mmap(7, 0); m.madvise(mmap.MADV_RANDOM); \
@@ -167,6 +168,7 @@ fn down_parks_the_pages_of_a_program_that_waits_for_another_page() {
         send(cluster.unit_pid(unit), libc::SIGKILL);
     }
     writeln!(program.stdin.as_mut().expect("piped")).expect("written");
+    before_down(&one);
     cluster.down();
     assert!(!program.wait().expect("it ends").success(), "it has read the first page");
     cluster.up();

@@ -19,24 +19,19 @@ pub(crate) enum Parking {
     Final,
 }
 
-/// Ends [`Parking::Copy`] when it is dropped.
-pub(crate) struct Copying<'a>(&'a Files);
+/// Ends its kind of parking when it is dropped.
+pub(crate) struct ParkingGuard<'a>(&'a Files, Parking);
 
-impl Drop for Copying<'_> {
+impl Drop for ParkingGuard<'_> {
     fn drop(&mut self) {
-        self.0.set_parking(Parking::No);
+        self.0.parking.send_modify(|it| *it = if *it == self.1 { Parking::No } else { *it });
     }
 }
 
 impl Files {
-    pub(crate) fn begin_parking_copy(&self) -> Copying<'_> {
-        self.set_parking(Parking::Copy);
-        Copying(self)
-    }
-
-    /// [`Parking::Final`] never ends.
-    pub(crate) fn set_parking(&self, new: Parking) {
-        self.parking.send_modify(|it| *it = if *it == Parking::Final { *it } else { new });
+    pub(crate) fn begin_parking(&self, kind: Parking) -> ParkingGuard<'_> {
+        self.parking.send_modify(|it| *it = kind.max(*it));
+        ParkingGuard(self, kind)
     }
 
     pub(crate) async fn when_parking(&self, at_least: Parking) {

@@ -71,12 +71,21 @@ impl Fs {
         sometimes!("a page becomes a patch");
         change_pages(&file, |pages| pages.add_patches(offset, &data, bases));
         self.start_merge(&file);
-        let has_room = self.files.patch_count() <= self.memory.patches();
+        let is_urgent = async {
+            tokio::select! {
+                biased;
+                () = self.when_invalidating(&file, recalls) => {}
+                () = self.files.when_parking(Parking::Copy) => {}
+            }
+            if self.files.patch_count() > self.memory.patches() {
+                std::future::pending().await
+            }
+        };
         tokio::select! {
             biased;
             () = file.when_merged() => {}
-            () = self.when_invalidating(&file, recalls), if has_room => {}
-            () = self.files.when_parking(if has_room { Parking::Copy } else { Parking::Final }) => {}
+            () = self.files.when_parking(Parking::Final) => {}
+            () = is_urgent => {}
         }
     }
 

@@ -10,12 +10,12 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::entry::ParkedFile;
-use crate::Fs;
 use crate::files::Parking;
+use crate::{Fs, Trouble};
 
 /// How long the kernel may take to send its pages for a copy, and when the mount ends.
 const COPY_TIMEOUT: Duration = Duration::from_secs(3);
-const FINAL_TIMEOUT: Duration = Duration::from_secs(10);
+const FINAL_TIMEOUT: Duration = Duration::from_secs(20);
 const INTERRUPT_INTERVAL: Duration = Duration::from_millis(20);
 
 const LOST_PAGES: &str = "changes that running programs had made through mmap may be lost: check \
@@ -30,16 +30,24 @@ impl Fs {
         }
     }
 
+    /// Takes the mapped pages, which the kernel would drop when its connection is aborted.
+    pub async fn prepare_for_abort(&self) -> Option<Trouble> {
+        tokio::select! {
+            () = self.take_mapped_pages() => None,
+            () = self.when_cut_off() => self.take_last_pages().await,
+        }
+    }
+
     pub(super) async fn take_pages_for_copy(&self) -> io::Result<()> {
-        let _copying = self.files.begin_parking_copy();
+        let _parking = self.files.begin_parking(Parking::Copy);
         let taken = timeout(COPY_TIMEOUT, self.take_mapped_pages()).await;
         taken.map_err(|_| io::Error::other("the kernel may still have pages of mapped files"))
     }
 
-    /// Returns a message if some pages may be lost. That message is parked too, so that `status`
-    /// warns of the loss even if nobody has watched the machine shut down.
-    pub(crate) async fn take_last_pages(&self) -> Option<&'static str> {
-        self.files.set_parking(Parking::Final);
+    /// If some pages may be lost, this also parks a record of that, so that `status` warns even if
+    /// nobody has watched the machine shut down.
+    pub(crate) async fn take_last_pages(&self) -> Option<Trouble> {
+        let _parking = self.files.begin_parking(Parking::Final);
         let kernel = self.session.leases.kernel.get()?;
         // The kernel goes through the pages in order, and waits for those that a call has locked.
         let unlocking = async {
@@ -56,6 +64,6 @@ impl Fs {
         if let Err(error) = self.flusher.spool.write_file(record, None).await {
             log::error!("the record of that loss cannot be parked: {error}");
         }
-        Some(LOST_PAGES)
+        Some(Trouble::Lost(LOST_PAGES.to_owned()))
     }
 }

@@ -196,19 +196,26 @@ impl Fs {
             // Data that the cluster refuses is parked, and its programs are told.
             self.sync_all().await.ok();
         };
-        let cut_off = async {
+        tokio::select! {
+            () = saving => return Ok(()),
+            () = self.when_cut_off() => {}
+        }
+        let taken = self.take_pages_for_copy().await;
+        self.park_copy().await.and(taken)
+    }
+
+    /// Resolves when the monitors are silent, or the cluster takes no data.
+    pub(super) async fn when_cut_off(&self) {
+        let silent = async {
             sleep(SILENCE_INTERVAL).await;
             while self.session.monotonic() < self.session.renewed_at() + SILENCE_MAX {
                 sleep(SILENCE_INTERVAL).await;
             }
         };
         tokio::select! {
-            () = saving => return Ok(()),
-            () = cut_off => {}
+            () = silent => {}
             () = self.is_stalled() => {}
         }
-        let taken = self.take_pages_for_copy().await;
-        self.park_copy().await.and(taken)
     }
 
     /// Parks the journal of a mount that ends. Returns `None` if nothing is unsaved.
