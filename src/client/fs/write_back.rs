@@ -78,7 +78,7 @@ impl Fs {
                 () = self.files.when_parking(Parking::Copy) => {}
             }
             if self.files.patch_count() > self.memory.patches() {
-                std::future::pending().await
+                std::future::pending::<()>().await;
             }
         };
         tokio::select! {
