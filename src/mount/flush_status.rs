@@ -15,7 +15,8 @@
 //! ```text
 //!   umount                               the mount's daemon
 //!   connects, unmounts, asks ─────────►  flushes its data to the cluster
-//!                    ◄── one dot per second while the flush makes progress
+//!                    ◄── one dot per second while the flush makes progress, and always
+//!                        for a stop or an abort
 //!                    ◄── one line that describes any unsaved data, empty if there is none,
 //!                        and beginning with `!` if that data is lost
 //! ```

@@ -2,7 +2,7 @@
 //!
 //! A write-back usually waits for the grant, for room in the buffer, and for the page's old content.
 //! While the mount is parking, it waits for none of them, and becomes a patch. If that patch lacks
-//! the old content, it is merged only into a file that nobody else has changed.
+//! the old content, it is merged only if no other writer has changed the file.
 
 use std::io;
 use std::time::Duration;
@@ -44,8 +44,8 @@ impl Fs {
         taken.map_err(|_| io::Error::other("the kernel may still have pages of mapped files"))
     }
 
-    /// If some pages may be lost, this also parks a record of that, so that `status` warns even if
-    /// nobody has watched the machine shut down.
+    /// If some pages may be lost, this also parks a record of that. `status` can then report a loss
+    /// from an unattended shutdown.
     pub(crate) async fn take_last_pages(&self) -> Option<Trouble> {
         let _parking = self.files.begin_parking(Parking::Final);
         let kernel = self.session.leases.kernel.get()?;
